@@ -1,5 +1,5 @@
 # The image of every node, and of the `cluster` command: docker build --tag interbank .
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-trixie
 
 COPY requirements/runtime.txt /opt/interbank/
 # Wheels only: a source build would run build tools that are not pinned.

@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Set
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from interbank.v1 import certificate_pb2_grpc, clock_pb2_grpc, operator_pb2_grpc, replica_pb2_grpc
 from interbank.v1 import operator_pb2 as pb
@@ -42,8 +42,6 @@ from nodes.telemetry.logs import EventLog
 from nodes.telemetry.monitoring import serve_monitoring
 from nodes.telemetry.warning_codes import WarningCode, add_warning
 
-NodeStore = TypeVar("NodeStore", bound=Store)
-
 _POLL_INTERVAL_S = 0.1
 _RECONNECT_INTERVAL_S = 0.25
 _OFFER_INTERVAL_S = 0.25
@@ -70,7 +68,7 @@ class Term:
         """Returns the names of all of the leader's peers, and the names of the peers that it can reach."""
         self.tasks: list[asyncio.Task[None]] = []
 
-    def spawn(self, coroutine: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+    def spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run a task for the duration of the term.
 
         Any exception terminates the process, except `LeaseLost`, which `Store.keep_lease` also raises.
@@ -79,7 +77,7 @@ class Term:
         return self.tasks[-1]
 
 
-class Node(ABC, Generic[NodeStore]):
+class Node[NodeStore: Store](ABC):
     """The process of the node ``name``. ``services`` lists the gRPC services that only the leader implements."""
 
     def __init__(
@@ -136,7 +134,7 @@ class Node(ABC, Generic[NodeStore]):
     async def _list_peers(self, follower: Follower, /) -> Mapping[str, str]:
         """Return the peers that a leader must reach, as `Prober.poll` takes them."""
 
-    async def _follow(self, follower: Follower) -> None:
+    async def _follow(self, follower: Follower) -> None:  # noqa: B027
         """Do a follower's periodic work."""
 
     def _unfit_reason(self) -> str:
@@ -416,7 +414,9 @@ def _now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-async def _unless_stopped(waiting: Awaitable[NodeStore], stop: asyncio.Event) -> NodeStore | None:
+async def _unless_stopped[NodeStore: Store](
+    waiting: Awaitable[NodeStore], stop: asyncio.Event
+) -> NodeStore | None:
     """Return the result of ``waiting``, or cancel it and return None once ``stop`` is set."""
     task, stopped = asyncio.ensure_future(waiting), asyncio.create_task(stop.wait())
     if not stop.is_set():

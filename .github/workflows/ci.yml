@@ -14,17 +14,12 @@ concurrency:
 
 jobs:
   test:
-    name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"] # the oldest and the newest supported version
     # .ci/install-tools installs Debian's packages. The init process reaps the nodes that the tests kill.
     # The tests of power cuts mount images of file systems, which requires a privileged container.
     container:
-      image: python:${{ matrix.python }}-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     env:
       CLUSTER_PYTHON: /usr/local/bin/python3

@@ -14,7 +14,7 @@ jobs:
     timeout-minutes: 180
     # Some slow tests create network and mount namespaces, which requires a privileged container.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --privileged
     env:
       CLUSTER_PYTHON: /usr/local/bin/python3

@@ -119,6 +119,6 @@ def creation_request(
         )
         if expires_in is not None:
             request.expires_in.FromTimedelta(expires_in)
-    except (TypeError, ValueError, AttributeError):  # the message might repeat the password
+    except TypeError, ValueError, AttributeError:  # the message might repeat the password
         raise InvalidArgument("an argument for the new API key has the wrong type or is out of range") from None
     return request

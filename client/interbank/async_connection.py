@@ -10,7 +10,7 @@ import grpc
 from google.protobuf.message import Message
 
 from interbank.async_operations import AsyncStubs
-from interbank.connection import Response, forbid_fork, trace_metadata
+from interbank.connection import forbid_fork, trace_metadata
 from interbank.deadlines import default_deadline_s
 from interbank.errors import Cancelled, ClientClosed, TlsError, Unauthenticated, from_rpc_error
 from interbank.models import SessionInfo
@@ -82,7 +82,7 @@ class AsyncConnection:
             self._open(tls)
         return True
 
-    async def call(
+    async def call[Response](
         self,
         get_method: Callable[[], Callable[..., Awaitable[Response]]],
         request: Message,

@@ -2,12 +2,10 @@
 
 from collections.abc import Coroutine
 from contextlib import closing
-from typing import Any, TypeVar, cast
-
-Result = TypeVar("Result")
+from typing import Any, cast
 
 
-def run_without_loop(coroutine: Coroutine[Any, Any, Result]) -> Result:
+def run_without_loop[Result](coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine like an ordinary function, and return its result.
 
     Everything that the coroutine awaits must block instead of suspending. Raises RuntimeError if it suspends.

@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 import grpc
 
 from interbank.deadlines import default_deadline_s
-from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error, is_disconnected
+from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error
 from interbank.names import Identity, PeerKind, is_address_list
 from interbank.resolver import resolve
 from interbank.tls import Tls, dial_blocking, refresh_for_peer, reload_if_changed
@@ -30,17 +30,14 @@ REQUEST_ID_KEY = "x-request-id"
 """The metadata key that carries a call's request ID. The gateway sends it when it accepts a stream."""
 
 _CERTIFICATE_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
-_NEEDS_NEW_CHANNEL = tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 85)
-"""A blocking channel of grpcio 1.66 does not reconnect while every call fails at once. One of 1.85 does."""
 _TIMEOUT_MAX_S = 1e9
 """gRPC treats an infinite deadline, or one in 300 years, as expired."""
 _GEVENT_THREADS_MAX = 64
 _LOCK_POLL_S = 0.005
 
-Response = TypeVar("Response")
 # The generator of operations.py replaces the second name of each pair with the first.
-Method = Callable[..., Response]
-AsyncMethod = Callable[..., Awaitable[Response]]
+type Method[Response] = Callable[..., Response]
+type AsyncMethod[Response] = Callable[..., Awaitable[Response]]
 Channel = grpc.Channel
 AsyncChannel = grpc.aio.Channel
 
@@ -85,7 +82,7 @@ def _native_locks() -> Iterator[None]:
         threading.RLock = patched
 
 
-def _run_blocking(call: Callable[[], Response]) -> Response:
+def _run_blocking[Response](call: Callable[[], Response]) -> Response:
     """Run a call that blocks in C. Under gevent it runs on a native thread, so that other greenlets continue."""
     if not _is_under_gevent():
         return call()
@@ -182,7 +179,7 @@ class Connection:
         with _native_locks():
             self._channel = dial_blocking(self._address, self._tls, self._peer, interceptors=self._interceptors)
 
-    def _call(
+    def _call[Response](
         self,
         get_method: Callable[[], Callable[..., Response]],
         request: Any,
@@ -204,9 +201,6 @@ class Connection:
         except grpc.RpcError as error:
             failure = from_rpc_error(error, self._peer_name, self._address)
             is_reloaded = error.code() in _CERTIFICATE_FAILURES and self._reload_certificate(tls)
-            if _NEEDS_NEW_CHANNEL and is_disconnected(error) and not is_reloaded:
-                with self._exclusive("channel"):
-                    self._open()
             may_have_started = isinstance(failure, Unavailable) and not isinstance(failure, NotStarted)
             if not is_reloaded or (at_most_once and may_have_started):
                 raise failure from error
@@ -215,7 +209,7 @@ class Connection:
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._peer_name, self._address) from error
 
-    def _call_once(
+    def _call_once[Response](
         self,
         get_method: Callable[[], Callable[..., Response]],
         request: Any,

@@ -17,7 +17,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -25,8 +25,6 @@ from google.protobuf.message import DecodeError, Message
 from interbank.sanitize import escape_unprintable
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.error_details_pb2 import BadRequest, ErrorInfo, RetryInfo, Status
-
-Detail = TypeVar("Detail", bound=Message)
 
 GATEWAY = "the gateway"
 """The name that error messages use for the gateway. They refer to a bank by the bank's own name."""
@@ -260,11 +258,6 @@ def from_rpc_error(error: grpc.RpcError, peer: str = GATEWAY, address: str = "")
     return converted
 
 
-def is_disconnected(error: grpc.RpcError) -> bool:
-    """Return whether a call failed because its channel could not connect."""
-    return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(_NOT_CONNECTED)
-
-
 def from_pay_error(error: pb.PayError) -> ClientError:
     """Convert the error that the gateway reported for one payment in a batch into a `ClientError`."""
     converted = _from_status(
@@ -308,7 +301,7 @@ def _from_connection_failure(message: str, peer: str, at: str) -> ClientError:
     return error
 
 
-def unpack_detail(error: grpc.RpcError, kind: type[Detail]) -> Detail | None:
+def unpack_detail[Detail: Message](error: grpc.RpcError, kind: type[Detail]) -> Detail | None:
     """Return the first error detail of the message type ``kind`` in a gRPC error, or None if there is none."""
     metadata: tuple[tuple[str, Any], ...] = tuple(error.trailing_metadata() or ())  # type: ignore[arg-type]
     encoded = next((value for key, value in metadata if key == _DETAILS_KEY), b"")

@@ -119,7 +119,7 @@ class HttpConnector:
         if connection is not None:
             try:
                 return self._exchange(connection, path, body, deadline_s)
-            except (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError):
+            except ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError:
                 # The server may have closed it while it was idle, and the others too. Every call may be repeated.
                 self.close()
         connection = HTTPSConnection(

@@ -400,7 +400,7 @@ def is_future(text: str, now: datetime) -> bool:
         if "T" not in text:
             return datetime.fromisoformat(text[:10]).date() > now.date()
         moment = datetime.fromisoformat(text.replace("T24", "T00")) + timedelta(days="T24" in text)
-    except (ValueError, OverflowError):  # a year before 1 or after 9999
+    except ValueError, OverflowError:  # a year before 1 or after 9999
         return not text.startswith("-")
     # A program that writes the current time may have a clock that is slightly ahead.
     latest = min(now + _CLOCK_SKEW, now.replace(hour=23, minute=59, second=59, microsecond=999_999))

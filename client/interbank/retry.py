@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from tenacity import RetryCallState, Retrying, retry_if_exception, stop_before_delay, wait_random_exponential
 
@@ -23,9 +23,6 @@ from interbank.models import PaymentOrder, PaymentResult, TransactionRequest, Tr
 from interbank.resolver import resolve
 
 Answer = PaymentResult | ClientError
-Request = TypeVar("Request", bound=PaymentOrder | TransactionRequest)
-Result = TypeVar("Result", bound=PaymentResult | TransactionResult)
-Response = TypeVar("Response")
 
 _BACKOFF = wait_random_exponential(multiplier=0.1, max=1.0)
 _LAST_START = 0.9
@@ -69,7 +66,7 @@ def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, A
     }
 
 
-def call_with_retries(call: Callable[[], Response], timeout: float) -> Response:
+def call_with_retries[Response](call: Callable[[], Response], timeout: float) -> Response:
     """Repeat an idempotent call after transient errors, for ``timeout`` seconds.
 
     Raises the last `ClientError`. If that error is transient, its ``may_have_moved`` covers all the attempts.
@@ -99,7 +96,7 @@ def _after_lost_attempt(error: ClientError) -> OutcomeUnknown:
     return unknown
 
 
-class Attempts(Generic[Request, Result]):
+class Attempts[Request: PaymentOrder | TransactionRequest, Result: PaymentResult | TransactionResult]:
     """Tracks the attempts to make a group of payments with distinct IDs.
 
     ``remaining`` contains the payments that need another attempt. ``unknown`` contains the IDs of the payments for
@@ -143,7 +140,7 @@ class Attempts(Generic[Request, Result]):
         return error.for_payment(request.payment_id)
 
 
-def unwrap(answer: Result | ClientError) -> Result:
+def unwrap[Result: PaymentResult | TransactionResult](answer: Result | ClientError) -> Result:
     """Return ``answer`` if it is a result, or raise it if it is an error."""
     if isinstance(answer, ClientError):
         raise answer

@@ -66,7 +66,7 @@ class AuditCheckpoint(Record, frozen=True):
     if the gateway works correctly.
     """
 
-    def without(self, banks: Collection[str]) -> "AuditCheckpoint":
+    def without(self, banks: Collection[str]) -> AuditCheckpoint:
         """Return the checkpoint for an audit that does not read ``banks``."""
         return replace(
             self,

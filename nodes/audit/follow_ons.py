@@ -404,7 +404,7 @@ def _starts_on_approval(approval: Decision, terms: MandateTerms) -> bool:
             _local_date(terms, approval.created_at_us + offset_us)
             for offset_us in (-_BOUNDARY_TOLERANCE_US, _BOUNDARY_TOLERANCE_US)
         }
-    except (ValueError, OverflowError, OSError):  # A tampered record can hold any value.
+    except ValueError, OverflowError, OSError:  # A tampered record can hold any value.
         return False
 
 

@@ -7,7 +7,6 @@ abort. The transactions that are still unmatched after all records have been rea
 
 from collections.abc import Callable, Collection, Hashable, Sequence
 from operator import attrgetter
-from typing import TypeVar
 
 from msgspec import msgpack
 
@@ -15,8 +14,6 @@ from nodes.audit.effects import banks_of, clearing_account, paid_in_account
 from nodes.audit.record_types import Entry, Hold
 from nodes.core.models import Decision, IdempotencyKey, Kind, MandateTerms, Outcome, Transaction
 from nodes.storage import Grouping
-
-_Item = TypeVar("_Item", bound=Hashable)
 
 _ITEMS_IN_MEMORY_MAX = 100_000
 
@@ -122,6 +119,6 @@ class Matcher:
         self._counts.clear()
 
 
-def _add(counts: dict[_Item, int], item: _Item, change: int) -> None:
+def _add[Item: Hashable](counts: dict[Item, int], item: Item, change: int) -> None:
     if count := counts.pop(item, 0) + change:
         counts[item] = count

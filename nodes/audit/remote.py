@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from tempfile import TemporaryFile
-from typing import IO, Any, Protocol, TypeVar
+from typing import IO, Any, Protocol
 
 from msgspec import DecodeError, msgpack
 from msgspec.structs import replace
@@ -41,15 +41,13 @@ from nodes.core.history.records import (
 )
 from nodes.core.models import Decision
 from nodes.core.process_names import GATEWAY
-from nodes.rpc.calls import Response, UnaryRequest
+from nodes.rpc.calls import UnaryRequest
 from nodes.storage.copy import copy_node
 from nodes.storage.errors import CorruptDatabase, DamagedPage, NotInChain
 from nodes.storage.gateway_changes import RowChange
 from nodes.storage.gateway_tables import with_types
 from nodes.storage.interface import Database
 from nodes.storage.summaries import TurnoverKey, page_summaries
-
-Page = TypeVar("Page")
 
 _SNAPSHOT_ATTEMPTS = 5
 _PATIENCE_CALLS, _PATIENCE_PER_DECISION_S = 5, 0.002
@@ -76,7 +74,7 @@ class DamagedNode(DamagedPage):
 class NodeClient(Protocol):
     """A connection to a running node."""
 
-    def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+    def call[Response](self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
         """Call the RPC that takes ``request``. Raises `interbank.ClientError`."""
 
 
@@ -158,14 +156,14 @@ async def download_ledger(client: NodeClient, bank: str, target: Database) -> No
         async with await target.open_bank(bank) as store:
             if (await store.chain_head()).hash != head.hash:
                 raise Internal(f"{bank} sent only a part of its ledger")
-    except (ClientError, NotInChain):
+    except ClientError, NotInChain:
         raise
     except Exception as error:  # Each kind of store rejects forged records in its own ways.
         cause = error.problem if isinstance(error, CorruptDatabase) else error
         raise Internal(escape_unprintable(f"the ledger of {bank} cannot be copied: {cause}")) from error
 
 
-def _fetch(client: NodeClient, request: UnaryRequest[Response]) -> Response:
+def _fetch[Response](client: NodeClient, request: UnaryRequest[Response]) -> Response:
     return client.call(request, deadlines.slow_call_s)
 
 
@@ -182,7 +180,7 @@ async def _create_snapshot(client: NodeClient, number: int) -> pb.ReadSnapshotRe
 
 def _read_states(
     gateway: NodeClient, banks: Mapping[str, NodeClient], skipped: Mapping[str, str]
-) -> "tuple[operator_pb2.CreateSnapshotResponse, dict[str, _RemoteReader], dict[str, str]]":
+) -> tuple[operator_pb2.CreateSnapshotResponse, dict[str, _RemoteReader], dict[str, str]]:
     """Take a snapshot, and read the mutable state at once: nodes retain it only for the newest snapshots."""
     for _ in range(_SNAPSHOT_ATTEMPTS):
         snapshot = _fetch(gateway, operator_pb2.CreateSnapshotRequest(retain_state=True, allow_absent=True))
@@ -240,7 +238,7 @@ def _check_derived_tables(gateway: NodeClient) -> list[str]:
             progress.advance()
 
 
-def _spool(file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
+def _spool[Page](file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
     """Append ``pages``, which must be readable, to ``file``. Return a function that yields them, decoded."""
     extents = [(file.tell(), file.write(page)) for page in pages]
 
@@ -252,7 +250,7 @@ def _spool(file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callabl
     return read
 
 
-def _decode(node: str, page: bytes, kind: type[Page]) -> Page:
+def _decode[Page](node: str, page: bytes, kind: type[Page]) -> Page:
     try:
         return msgpack.decode(page, type=kind)
     except (DecodeError, UnicodeDecodeError, RecursionError, MemoryError) as error:
@@ -402,12 +400,14 @@ class _RemoteReader:
                 yield self._call(pb.ReadChainRequest(after=after, until=until)).page
                 progress.advance(min(CHAIN_PAGE, until - after))
 
-    def _spool(self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:
+    def _spool[Page](
+        self, file: IO[bytes], pages: Iterable[bytes], kind: type[Page]
+    ) -> Callable[[], Iterator[Page]]:
         """Append ``pages`` to ``file``. Return a function that yields those that are not empty, decoded."""
         # Decoding each page now reveals an unreadable bank while it can still be left out.
         return _spool(file, (page for page in pages if self._decode(page, kind)), kind)
 
-    def _call(self, request: UnaryRequest[Response]) -> Response:
+    def _call[Response](self, request: UnaryRequest[Response]) -> Response:
         if self._patience_s < 0 and self.name != GATEWAY:
             raise Unavailable(f"{self.name} took too long to send its records")
         started_s = time.monotonic()
@@ -415,7 +415,7 @@ class _RemoteReader:
         self._patience_s -= time.monotonic() - started_s
         return response
 
-    def _decode(self, page: bytes, kind: type[Page]) -> Page:
+    def _decode[Page](self, page: bytes, kind: type[Page]) -> Page:
         return _decode(self.name, page, kind)
 
 
@@ -424,7 +424,7 @@ class _LedgerReader(_RemoteReader):
 
     _earned_s, _state_bytes = 0.0, 0
 
-    def _decode(self, page: bytes, kind: type[Page]) -> Page:
+    def _decode[Page](self, page: bytes, kind: type[Page]) -> Page:
         if self._earned_s < _EARNED_PATIENCE_MAX_S:
             self._earned_s += _PATIENCE_PER_BYTE_S * len(page)
             self._patience_s += _PATIENCE_PER_BYTE_S * len(page)

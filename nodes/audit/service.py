@@ -10,7 +10,7 @@ declared. Adding a field or a table therefore requires no change here.
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from cachetools import FIFOCache
 from msgspec import DecodeError
@@ -49,9 +49,6 @@ _PAGE_BYTES_MAX = MESSAGE_BYTES_MAX - 1024
 """The maximum size of an encoded page. A full page of decisions with metadata can exceed it."""
 _WINDOWS_PAGE = 100
 """The number of windows in a page. It is small, because a window contains a flow for each pair of banks."""
-
-Result = TypeVar("Result")
-Store_co = TypeVar("Store_co", bound=Store, covariant=True)
 
 
 class StatePage(Record, frozen=True):
@@ -101,23 +98,25 @@ class SnapshotCache:
         return self._states[number]
 
 
-class _NodeState(Protocol[Store_co]):
+class _NodeState[StoreT: Store](Protocol):
     @property
-    def store(self) -> Store_co: ...
+    def store(self) -> StoreT: ...
 
 
-class _Query(Protocol[Store_co]):
+class _Query[StoreT: Store](Protocol):
     """The ``query`` method of a node's engine."""
 
-    def __call__(self, function: Callable[[_NodeState[Store_co]], Awaitable[Result]], /) -> Awaitable[Result]: ...
+    def __call__[Result](
+        self, function: Callable[[_NodeState[StoreT]], Awaitable[Result]], /
+    ) -> Awaitable[Result]: ...
 
 
-class _AuditService(audit_pb2_grpc.AuditServiceServicer, Generic[Store_co]):
-    def __init__(self, query: _Query[Store_co]) -> None:
+class _AuditService[StoreT: Store](audit_pb2_grpc.AuditServiceServicer):
+    def __init__(self, query: _Query[StoreT]) -> None:
         self._query = query
 
     async def _verify(self, first: int) -> pb.ReadSnapshotResponse:
-        async def verify(state: _NodeState[Store_co]) -> pb.ReadSnapshotResponse:
+        async def verify(state: _NodeState[StoreT]) -> pb.ReadSnapshotResponse:
             try:
                 return pb.ReadSnapshotResponse(next_verify_from=state.store.check_pages(first))
             except DamagedPage as error:
@@ -135,7 +134,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
     """Implements ``interbank.v1.AuditService`` for the gateway. ``query`` is the engine's ``query`` method."""
 
     def __init__(self, query: _Query[GatewayStore], audit_log: AuditLog) -> None:
-        def query_as_operator(
+        def query_as_operator[Result](
             function: Callable[[_NodeState[GatewayStore]], Awaitable[Result]],
         ) -> Awaitable[Result]:
             # The access rules admit the gateway's certificate only for the sake of the banks' service.
@@ -196,7 +195,7 @@ class GatewayAuditService(_AuditService[GatewayStore]):
     async def _check_derived(self, encoded: bytes) -> pb.ReadSnapshotResponse:
         try:
             cursor: Cursor = decode(encoded, type=Cursor) if encoded else FIRST_PAGE
-        except (DecodeError, UnicodeDecodeError, RecursionError):
+        except DecodeError, UnicodeDecodeError, RecursionError:
             raise invalid_fields(("check_from", "must be empty, or the previous `next_check_from`")) from None
 
         async def check(state: _NodeState[GatewayStore]) -> pb.ReadSnapshotResponse:

@@ -18,7 +18,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import convert, to_builtins
 
@@ -30,8 +30,6 @@ from nodes.common.errors import ConfigError
 from nodes.core.ledger import BALANCE_MAX
 from nodes.core.own_ledger.outbox import PAGE, Follow
 from nodes.core.own_ledger.participant import Call, Completion, Lookup
-
-_Item = TypeVar("_Item")
 
 _THREADS_MAX = 64
 """The maximum number of connector threads. A call that never returns occupies its thread permanently."""
@@ -147,9 +145,9 @@ class LedgerClient:
                 )
         return page
 
-    async def _call(
-        self, name: str, kind: type[list[_Item]], function: Callable[[], object], retry: bool = False
-    ) -> list[_Item]:
+    async def _call[Item](
+        self, name: str, kind: type[list[Item]], function: Callable[[], object], retry: bool = False
+    ) -> list[Item]:
         inbox = self._idle.pop() if self._idle else self._start_thread(name)
         result: Future[Any] = Future()
         result.set_running_or_notify_cancel()
@@ -176,7 +174,7 @@ class LedgerClient:
         inbox.put(run)
         try:
             async with asyncio.timeout(deadlines.ledger_call_s):
-                outcome: list[_Item] | LedgerError = await asyncio.wrap_future(result)
+                outcome: list[Item] | LedgerError = await asyncio.wrap_future(result)
         except TimeoutError:
             raise LedgerError(f"{name}: no answer within {deadlines.ledger_call_s:.0f} s") from None
         if isinstance(outcome, LedgerError):

@@ -30,7 +30,7 @@ from nodes.bank.consent import TokenVerifier
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint, payment_triggers
 from nodes.common.payment_triggers import Mark, PaymentFault, PaymentTriggers
-from nodes.common.scheduling.batch_queue import BatchQueue, PendingQuery, Result
+from nodes.common.scheduling.batch_queue import BatchQueue, PendingQuery
 from nodes.core.ledger import Hold, LedgerChanges
 from nodes.core.models import Contradiction, DecisionMessage, Prepare, Record
 from nodes.core.own_ledger.participant import Call
@@ -162,7 +162,7 @@ class BankEngine:
             self._calls.add(task := asyncio.create_task(complete()))
             task.add_done_callback(self._calls.discard)
 
-    async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
+    async def query[Result](self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
         """Run ``function`` between two batches, and return its result.
 
         It must not await anything but the store.

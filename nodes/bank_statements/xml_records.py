@@ -46,7 +46,7 @@ class Record:
 
     __slots__ = "children", "elements", "kind", "parent", "texts"
 
-    def __init__(self, kind: str, parent: "Record | None") -> None:
+    def __init__(self, kind: str, parent: Record | None) -> None:
         self.kind = kind
         self.parent = parent
         self.texts: dict[str, list[str]] = {}

@@ -5,9 +5,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 HUNG_AFTER_S = 3.0
 """A disk that takes longer than this to complete one operation counts as hung, and no longer as slow."""
@@ -20,7 +17,7 @@ class DiskHung(OSError):
         super().__init__(errno.ETIMEDOUT, "the disk does not respond", str(path))
 
 
-def within_timeout(path: Path, function: Callable[[], T]) -> T:
+def within_timeout[T](path: Path, function: Callable[[], T]) -> T:
     """Return the result of ``function``, which briefly accesses ``path``, or raise `DiskHung`.
 
     A hung call leaves a thread behind, so this suits commands but not servers. Avoid writing in ``function``,

@@ -78,7 +78,7 @@ def owner_pid(path: Path) -> int | None:
         owner = json.loads(path.read_bytes())
         pid = int(owner["pid"])
         return pid if process_start(pid) == owner["start"] else None
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -71,7 +71,7 @@ class PaymentTrigger:
         """Set a mark. Return False if it was already set, or if the trigger is no longer armed."""
         try:
             (self.path / (mark + suffix)).touch(exist_ok=False)
-        except (FileExistsError, FileNotFoundError):
+        except FileExistsError, FileNotFoundError:
             return False
         return True
 
@@ -115,12 +115,12 @@ class PaymentTriggers:
     def __bool__(self) -> bool:
         return bool(_list(self._folder))
 
-    def at(self, key: "IdempotencyKey", fault: PaymentFault) -> PaymentTrigger:
+    def at(self, key: IdempotencyKey, fault: PaymentFault) -> PaymentTrigger:
         """Return the trigger for a payment and a fault, whether or not it is armed."""
         payment_id, initiator = key
         return PaymentTrigger(self._folder / f"{fault}.{payment_id.hex()}.{initiator.encode().hex()}", fault)
 
-    def find(self, key: "IdempotencyKey", *faults: PaymentFault) -> list[PaymentTrigger]:
+    def find(self, key: IdempotencyKey, *faults: PaymentFault) -> list[PaymentTrigger]:
         """Return the armed triggers that select this payment for one of ``faults``."""
         candidates = (self.at(each, fault) for fault in faults for each in (key, (key[0], ANYONE)))
         return [trigger for trigger in candidates if trigger.path.exists()]

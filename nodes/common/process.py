@@ -385,10 +385,10 @@ def collect_call_garbage() -> None:
 
 def spawn_or_die(
     coroutine: Coroutine[None, None, None], survivable: tuple[type[Exception], ...] = ()
-) -> "asyncio.Task[None]":
+) -> asyncio.Task[None]:
     """Start a task that is essential to the node, and call `die` if it raises an error not in ``survivable``."""
 
-    def check(task: "asyncio.Task[None]") -> None:
+    def check(task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()
         if isinstance(error, Exception) and not isinstance(error, survivable):
             die(error)

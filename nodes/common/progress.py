@@ -9,21 +9,20 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from interbank.sanitize import escape_unprintable
 
 if TYPE_CHECKING:
     import rich.progress
 
-Page = TypeVar("Page", bound=Sized)
 
 _MESSAGE_DELAY_S = 1.0
 _FIRST_ESTIMATE_S = 2.0
 _TERMINAL_INTERVAL_S = 0.25
 _LOG_INTERVAL_S = 10.0
 """The time between two estimates, which keeps the log of a nightly job readable."""
-_stages: list["Progress"] = []
+_stages: list[Progress] = []
 """The stages that have been entered, outermost first."""
 
 
@@ -95,7 +94,7 @@ class Progress:
         self._printed = ""  # An estimate that has not changed still shows that the job is alive.
         self._draw()
 
-    def track(self, pages: Iterable[Page]) -> Iterator[Page]:
+    def track[Page: Sized](self, pages: Iterable[Page]) -> Iterator[Page]:
         """Yield ``pages``, and advance by the length of each page once the caller has processed it."""
         for page in pages:
             yield page
@@ -121,7 +120,7 @@ class Progress:
                 sys.stderr.write(f"{message}\n")
                 sys.stderr.flush()
 
-    def _start_display(self) -> "rich.progress.Progress":
+    def _start_display(self) -> rich.progress.Progress:
         from rich import progress  # noqa: PLC0415
         from rich.console import Console  # noqa: PLC0415
 

@@ -17,7 +17,7 @@ async def first_to_end(*coroutines: Coroutine[None, None, object]) -> None:
         await cancel_all(*tasks)
 
 
-async def cancel_all(*tasks: "asyncio.Task[object]") -> None:
+async def cancel_all(*tasks: asyncio.Task[object]) -> None:
     """Cancel the tasks, and wait until all of them have finished.
 
     If a gRPC call fails at the moment when it is cancelled, it raises its own error instead of

@@ -12,7 +12,7 @@ import math
 import subprocess
 import time
 from collections.abc import Callable
-from typing import AnyStr, TypeVar
+from typing import AnyStr
 
 from nodes.common.platform import run_queue_delays_s
 
@@ -22,8 +22,6 @@ CHECK_INTERVAL_S = 1.0
 """How often a deadline looks for progress and overload. A blocking call should check its deadline this often."""
 _MAX_EXTENSION = 10
 _MIN_PAUSE_S, _MAX_PAUSE_S = 0.01, 0.25
-
-T = TypeVar("T")
 
 
 class Deadline:
@@ -70,7 +68,7 @@ def backoff_s(started_s: float, min_s: float = _MIN_PAUSE_S, max_s: float = _MAX
     return min(max(min_s, (time.monotonic() - started_s) / 10), max_s)
 
 
-def poll(probe: Callable[[], T], until: Callable[[T], object] = bool, *, deadline: Deadline | None = None) -> T:
+def poll[T](probe: Callable[[], T], until: Callable[[T], object] = bool, *, deadline: Deadline | None = None) -> T:
     """Call ``probe`` until its result satisfies ``until`` or the deadline expires, and return the last result."""
     deadline = deadline or Deadline()
     while True:
@@ -93,7 +91,9 @@ def while_shrinking(backlog: Callable[[], float]) -> Deadline:
     return Deadline(has_progressed=has_shrunk)
 
 
-def communicate(process: "subprocess.Popen[AnyStr]", timeout_s: float | None = None) -> tuple[AnyStr, AnyStr]:
+def communicate[AnyStr: (bytes, str)](
+    process: subprocess.Popen[AnyStr], timeout_s: float | None = None
+) -> tuple[AnyStr, AnyStr]:
     """Wait until a process exits, and return its standard output and standard error, as `Popen.communicate` does.
 
     Raises `subprocess.TimeoutExpired` when a `Deadline` of ``timeout_s`` expires, and leaves the process running.

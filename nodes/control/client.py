@@ -36,9 +36,7 @@ class SupervisorTimeout(Exception):
     """A daemon is running, but does not respond."""
 
 
-def stream_command(
-    path: Path, request: Message, *, timeout_s: float | None = None
-) -> Generator[Message, None, None]:
+def stream_command(path: Path, request: Message, *, timeout_s: float | None = None) -> Generator[Message]:
     """Send a request to the socket at ``path``, and yield the responses until the daemon closes the connection.
 
     ``timeout_s`` is the timeout of a `Deadline` for each response. Raises `SupervisorNotRunning`,

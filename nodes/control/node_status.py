@@ -181,7 +181,7 @@ class Health:
         """Return whether one of the warnings has this code."""
         return any(warning.code is code for warning in self.warnings)
 
-    def describe(self, spec: NodeSpec, state: str) -> "NodeStatus":
+    def describe(self, spec: NodeSpec, state: str) -> NodeStatus:
         """Return the status of the node ``spec``, without the details of a local process."""
         return NodeStatus(
             **vars(self),

@@ -147,7 +147,7 @@ class _HttpProbe(HealthProbe):
             return self._convert(status)
         except OSError as error:
             result = {"error": _sanitize(str(error)) or f"timed out after {deadlines.slow_call_s:g} s"}
-        except (ValueError, json_format.ParseError, asyncio.LimitOverrunError):
+        except ValueError, json_format.ParseError, asyncio.LimitOverrunError:
             result = {"error": "invalid status"}
         await self._disconnect()
         return result
@@ -166,7 +166,7 @@ class _HttpProbe(HealthProbe):
             return await self._get_anew(None)
         try:
             return await self._get_anew(self._tls.files)
-        except (ConnectionResetError, BrokenPipeError, ssl.SSLError):
+        except ConnectionResetError, BrokenPipeError, ssl.SSLError:
             body = await self._get_anew(None)
             await self._disconnect()
             if b'"clockErrorS"' not in body:

@@ -48,7 +48,7 @@ class UserLimits(Record, frozen=True):
     per_payment_minor: int | None = None
     per_day_minor: int | None = None
 
-    def overridden_by(self, own: "UserLimits | None") -> "UserLimits":
+    def overridden_by(self, own: UserLimits | None) -> UserLimits:
         """Return the limits that apply to a user who has the limits ``own``, if these are the defaults."""
         if own is None:
             return self

@@ -334,7 +334,7 @@ class AttemptRecord(Record, frozen=True):
         return self.payment_id, self.initiator
 
     @property
-    def attempt(self) -> "AttemptKey":
+    def attempt(self) -> AttemptKey:
         """The attempt that this record is about."""
         return AttemptKey(self.payment_id, self.initiator, self.epoch)
 

@@ -76,8 +76,7 @@ from nodes.core.models import (
     VoteKind,
 )
 
-# These aliases speed up the path that every payment takes. In Python 3.11, looking up an enum member costs as much
-# as a function call.
+# These aliases save lookups on the path that every payment takes.
 _YES, _COMMITTED, _NO_REASON = VoteKind.YES, Outcome.COMMITTED, Reason.NONE
 _PAYMENT, _OPEN, _ACTIVE = Kind.PAYMENT, Kind.OPEN, AccountStatus.ACTIVE
 

@@ -13,7 +13,7 @@ from interbank.v1 import access_pb2, api_key_pb2
 from nodes.http_server.gateway import Gateway, Metadata
 from nodes.http_server.problems import Problem
 from nodes.http_server.request_notes import request_notes
-from nodes.rpc.calls import Response, StreamRequest, UnaryRequest
+from nodes.rpc.calls import StreamRequest, UnaryRequest
 from nodes.rpc.context import FORWARDED_FOR_KEY, select_traceparent
 from nodes.security.tls import FORWARDED_CERTIFICATE_KEY, encode_forwarded_certificate
 
@@ -49,11 +49,11 @@ class Caller:
         elif not (has_token and token.startswith(API_KEY_PREFIX)):
             raise Problem(401, "unauthenticated", _NO_CREDENTIALS, headers={"WWW-Authenticate": "Bearer"})
 
-    async def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+    async def call[Response](self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
         """Make a call like `Gateway.call`, as this caller."""
         return await self.gateway.call(request, timeout_s, metadata=self.metadata)
 
-    def stream(
+    def stream[Response](
         self, request: StreamRequest[Response], timeout_s: float | None = None
     ) -> AbstractContextManager[AsyncIterable[Response]]:
         """Open a stream like `Gateway.stream`, as this caller."""

@@ -141,7 +141,7 @@ def _respond(result: FileResult, report_type: str) -> Response:
     status = problem.status if problem else HTTPStatus.OK
     if report_type and not result.pending:
         return Response(result.report(), status, media_type=report_type)
-    outcomes = [*map(_describe, result.file.instructions, result.outcomes)]
+    outcomes = [*map(_describe, result.file.instructions, result.outcomes, strict=False)]
     file = schemas.FileResult(**summarize(result), outcomes=outcomes)
     if problem is None:
         return Response(file.model_dump_json(), media_type="application/json")

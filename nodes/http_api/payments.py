@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Annotated, Any, Protocol, TypeVar, cast
+from typing import Annotated, Any, Protocol, cast
 
 from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
@@ -27,7 +27,6 @@ _ID_OR_KEY = (
     " Its `id` (a UUID) finds only what you created, unless you also specify the payer."
 )
 IdOrKey = Annotated[str, Path(alias="id", description=_ID_OR_KEY, examples=["order-1042"])]
-_Parsed = TypeVar("_Parsed")
 _QUOTED = re.compile(r'"((?:[^"\\]|\\["\\])*)"')
 """Matches a quoted string (RFC 9651), the form that the IETF draft specifies for an idempotency key."""
 
@@ -237,7 +236,7 @@ def _original_fields(name: str, field: str) -> dict[str, Any]:
     return {"original_id": found_id, "original_idempotency_key": own_key}
 
 
-def _parse(parse: Callable[[str], _Parsed], text: str, field: str) -> _Parsed:
+def _parse[Parsed](parse: Callable[[str], Parsed], text: str, field: str) -> Parsed:
     try:
         return parse(text)
     except ValueError as error:

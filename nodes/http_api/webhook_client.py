@@ -135,7 +135,7 @@ class WebhookClient:
             try:
                 if (response := await send_on(reused)).status_code != HTTPStatus.REQUEST_TIMEOUT:
                     return response
-            except (OSError, InvalidResponse):
+            except OSError, InvalidResponse:
                 if reused.has_responded:
                     raise
         return await send_on(await Connection.open(url, routes, self._tls))
@@ -175,7 +175,7 @@ def _parse(text: str) -> httpx.URL:
         url = httpx.URL(text)
         url.raw_host.decode().encode("idna")  # as TLS will
         is_complete = url.scheme in ("http", "https") and url.host and (url.port is None or 0 < url.port < 65536)
-    except (httpx.InvalidURL, ValueError):
+    except httpx.InvalidURL, ValueError:
         raise ForbiddenUrl("is not a valid URL") from None
     if not is_complete:
         raise ForbiddenUrl("must have the form https://HOST[:PORT]/PATH")

@@ -87,7 +87,7 @@ class Connection(HttpToolsProtocol):
         self.cycle = self.scope = None  # type: ignore[assignment]
         self.closed.set()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse the input until a pipelined request has to wait for its turn.
 
         If too much unparsed input accumulates, the connection is closed after the current response.

@@ -17,7 +17,7 @@ from interbank.v1 import passkey_pb2, proposal_pb2
 from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
 from nodes.rpc import bulk
-from nodes.rpc.calls import Response, StreamRequest, UnaryRequest, bind_method
+from nodes.rpc.calls import StreamRequest, UnaryRequest, bind_method
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -50,7 +50,7 @@ class Proposed(Exception):
         self.proposal = proposal
 
 
-async def cancel_on_disconnect(request: Request, call: Awaitable[Response]) -> Response:
+async def cancel_on_disconnect[Response](request: Request, call: Awaitable[Response]) -> Response:
     """Await ``call``, but cancel it and raise `Problem` if the HTTP client leaves. Read the body first."""
     task = asyncio.ensure_future(call)
 
@@ -93,7 +93,7 @@ class Gateway:
         self._dialed_with: object = None
         self._pool: list[PooledChannel] = []
 
-    async def call(
+    async def call[Response](
         self, request: UnaryRequest[Response], timeout_s: float | None = None, *, metadata: Metadata = ()
     ) -> Response:
         """Call the RPC that takes ``request``. Raises like `connect`.
@@ -111,7 +111,7 @@ class Gateway:
         return response
 
     @contextmanager
-    def stream(
+    def stream[Response](
         self, request: StreamRequest[Response], timeout_s: float | None = None, *, metadata: Metadata = ()
     ) -> Iterator[AsyncIterable[Response]]:
         """Like `call`, for a stream of responses. It ends with the block, and has no timeout by default."""

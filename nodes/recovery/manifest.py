@@ -77,7 +77,7 @@ class Contents(Struct, frozen=True):
     """The banks that were not read, with the reasons. Their databases are older, and must be rolled forward."""
 
     @classmethod
-    def of(cls, report: AuditReport) -> "Contents":
+    def of(cls, report: AuditReport) -> Contents:
         """Return the part of a clean report that a backup records."""
         return cls(report.money, report.decisions, report.entries, report.own_ledgers, report.absent)
 

@@ -116,7 +116,7 @@ class _LeaderClient:
                 )
         except grpc.aio.AioRpcError as error:
             raise _translate(error) from None
-        except (grpc.aio.UsageError, StreamLost):  # the former if the channel is closed
+        except grpc.aio.UsageError, StreamLost:  # the former if the channel is closed
             raise RouteLost from None
 
     async def _forward_parts(self, call: Call, metadata: list[tuple[str, str]]) -> Message:

@@ -75,7 +75,7 @@ class Prober:
                     response_deserializer=health_pb2.HealthCheckResponse.FromString,
                 )
                 response = await check(request, timeout=deadlines.health_check_s)
-        except (grpc.aio.AioRpcError, ConnectionError):
+        except grpc.aio.AioRpcError, ConnectionError:
             return
         # A bank does not serve before the gateway has connected, so any response counts.
         if not is_gateway or response.status == health_pb2.HealthCheckResponse.SERVING:

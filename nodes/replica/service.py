@@ -96,7 +96,7 @@ class ReplicaService(replica_pb2_grpc.ReplicaServiceServicer):
             stream.release_limits()
             await cancel_all(reader, *stream.tasks)
 
-    async def _read(self, requests: AsyncIterator[pb.ForwardRequest], stream: "_Stream") -> None:
+    async def _read(self, requests: AsyncIterator[pb.ForwardRequest], stream: _Stream) -> None:
         async for request in requests:
             stream.start(request.calls, self.payments)
             await stream.has_room.wait()
@@ -144,7 +144,7 @@ class _Stream:
             except ResourceExhausted as error:  # the limits have counted it
                 self._finish(item.number, None, error)
                 continue
-            except (RpcError, DecodeError):
+            except RpcError, DecodeError:
                 pass
             self.tasks.add(task := asyncio.create_task(self._run(item, context), context=contextvars.Context()))
             task.add_done_callback(self.tasks.discard)
@@ -180,7 +180,7 @@ class _Stream:
 def _is_batchable(method: str) -> bool:
     try:
         descriptor = find_method(method)
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return False
     # The pool finds a method under several spellings, of which only one has an access rule.
     is_unary = not (descriptor.client_streaming or descriptor.server_streaming)

@@ -81,7 +81,7 @@ async def send_parts(
         started.cancel()
 
 
-async def receive_parts(parts: AsyncIterator[bytes]) -> AsyncGenerator[bytes, None]:
+async def receive_parts(parts: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
     """Yield the parts of a call. Raises `InvalidArgument` if they stop coming."""
     while True:
         try:

@@ -8,31 +8,28 @@ the protocols below ask for. Those methods do not exist at run time.
 from collections.abc import Iterable
 from copy import copy
 from functools import cache
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from google.protobuf.descriptor import Descriptor, MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-Response = TypeVar("Response")
-_Response_co = TypeVar("_Response_co", covariant=True)
 
-
-class UnaryRequest(Protocol[_Response_co]):
+class UnaryRequest[Response](Protocol):
     """The request of an RPC that returns one response."""
 
-    def _unary_response(self) -> _Response_co: ...
+    def _unary_response(self) -> Response: ...
 
 
-class PagedRequest(UnaryRequest[_Response_co], Protocol):
+class PagedRequest[Response](UnaryRequest[Response], Protocol):
     """The request of an RPC that returns a list in pages."""
 
-    def _paged_response(self) -> _Response_co: ...
+    def _paged_response(self) -> Response: ...
 
 
-class StreamRequest(Protocol[_Response_co]):
+class StreamRequest[Response](Protocol):
     """The request of an RPC that returns a stream of responses."""
 
-    def _streamed_response(self) -> _Response_co: ...
+    def _streamed_response(self) -> Response: ...
 
 
 @cache
@@ -64,7 +61,7 @@ def bind_method(channel: Any, request_type: Any) -> Any:
     )
 
 
-def request_next_page(request: PagedRequest[Response], page: Response) -> PagedRequest[Response] | None:
+def request_next_page[Response](request: PagedRequest[Response], page: Response) -> PagedRequest[Response] | None:
     """Return a copy of ``request`` that asks for the page after ``page``, or None if that page was the last."""
     field, cursor = _find_cursor(page)
     if not cursor:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 import grpc
 
@@ -24,7 +24,7 @@ _EXCHANGE_INTERVAL_S = 5.0
 _EXCHANGE_TIMEOUT_S = 5.0
 """This does not grow with the payment timeout, because an unreachable replica delays the next exchange."""
 
-_Stub: TypeAlias = "certificate_pb2_grpc.CertificateServiceAsyncStub"
+type _Stub = certificate_pb2_grpc.CertificateServiceAsyncStub
 
 
 class TlsServer(Protocol):
@@ -121,7 +121,7 @@ class CertificateService(certificate_pb2_grpc.CertificateServiceServicer):
             if (ours := self._lists()) and ours[0] not in theirs.revocation_lists:
                 update = pb.UpdateRevocationsRequest(revocation_list=ours[0])
                 await stub.UpdateRevocations(update, timeout=_EXCHANGE_TIMEOUT_S)
-        except (grpc.aio.AioRpcError, ConnectionError, RpcError):
+        except grpc.aio.AioRpcError, ConnectionError, RpcError:
             return False
         return True
 

@@ -74,7 +74,7 @@ class GatewayClockClient:
                     self.attempted.set()
                     await self._pause()
 
-    async def _compare(self, stub: "clock_pb2_grpc.ClockServiceAsyncStub") -> None:
+    async def _compare(self, stub: clock_pb2_grpc.ClockServiceAsyncStub) -> None:
         asked_at_us = clock.monotonic_us()
         response = await stub.GetTime(pb.GetTimeRequest(), timeout=deadlines.peer_call_s)
         if response.is_trusted:

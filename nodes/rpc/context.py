@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 import grpc
@@ -11,10 +11,10 @@ import grpc
 from interbank.names import Identity
 from nodes.telemetry.logs import peer_name
 
-Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
+type Context = grpc.aio.ServicerContext[Any, Any]
 """The second argument of every handler. gRPC's class is generic in its type stubs, but not at run time."""
 
-Metadata: TypeAlias = "Sequence[tuple[str, str | bytes]]"
+type Metadata = Sequence[tuple[str, str | bytes]]
 
 FORWARDED_FOR_KEY = "x-forwarded-for"
 DEVICE_TOKEN_KEY = "x-device-token"  # noqa: S105 - the name of a key
@@ -73,7 +73,7 @@ class Caller(NamedTuple):
     """
     host: str = ""
     """The caller's IP address, as returned by `peer_host`."""
-    approver: "Caller | None" = None
+    approver: Caller | None = None
     """The second operator, if this call carries out a proposal that the caller made and that operator accepted."""
     passkey_credential: str = ""
     """The unverified value of `PASSKEY_CREDENTIAL_KEY`, if the principal needs a passkey."""

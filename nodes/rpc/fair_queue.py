@@ -68,7 +68,7 @@ class FairQueue:
             tickets = self._waiting[source] = self._waiting.pop(source)  # The source moves to the back.
             self._resolve(source, tickets[0], may_run=True)
 
-    def _resolve(self, source: str, ticket: "asyncio.Future[bool]", *, may_run: bool) -> None:
+    def _resolve(self, source: str, ticket: asyncio.Future[bool], *, may_run: bool) -> None:
         self._waiting[source].remove(ticket)
         if not self._waiting[source]:
             del self._waiting[source]

@@ -35,7 +35,7 @@ class MailError(Exception):
 class LoginRefused(MailError):
     """The mail server has answered the user name and the password with the SMTP ``code``."""
 
-    def __init__(self, settings: "MailSettings", code: int) -> None:
+    def __init__(self, settings: MailSettings, code: int) -> None:
         super().__init__(
             f"the mail server {settings.server} refuses the login with code {code}:"
             f" check `mail.username` and {settings.password_file}"

@@ -165,7 +165,7 @@ class IdleConnections:
             self._drop(connection)
         await asyncio.gather(*keepers, return_exceptions=True)
 
-    def _drop_unless_taken(self, connection: Connection, keeper: "asyncio.Task[None]") -> None:
+    def _drop_unless_taken(self, connection: Connection, keeper: asyncio.Task[None]) -> None:
         if self._keepers.get(connection) is keeper:
             self._drop(connection)
 

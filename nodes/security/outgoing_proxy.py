@@ -15,14 +15,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import urlsplit
 
 import click
 
 from nodes.common.errors import ConfigError
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 _URL = re.compile(r"http://(\[[0-9a-f:]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})/?")
 _STATUS_LINE = re.compile(rb"HTTP/1\.[01] ([0-9]{3})[ \r]")
@@ -48,7 +46,7 @@ def parse_proxy_url(text: str) -> str:
     return text
 
 
-def proxy_options(command: _Command) -> _Command:
+def proxy_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the command-line options for the outgoing proxy. Pass their values to `Proxy.load`."""
     url = click.option(
         "--outgoing-proxy",

@@ -111,7 +111,7 @@ def verify_password(password: str, password_hash: str) -> bool:
                 crypto_pwhash_str_verify(password_hash.encode(), _encode(password))
             else:
                 Argon2id.verify_phc_encoded(_encode(password), password_hash)
-    except (InvalidKey, InvalidkeyError):
+    except InvalidKey, InvalidkeyError:
         return False
     return True
 

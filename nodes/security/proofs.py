@@ -40,7 +40,7 @@ def verify_proof(proof: Proof, statement: bytes, signer: Identity, trust: Tls, *
     key: Any = certificate.public_key()
     try:
         key.verify(proof.signature, _signed_bytes(proof.signed_at, statement), *_scheme(key))
-    except (InvalidSignature, TypeError, UnsupportedAlgorithm):
+    except InvalidSignature, TypeError, UnsupportedAlgorithm:
         raise ValueError(f"the signature was not made by {signer.path}") from None
     if not -_CLOCK_SKEW_S <= clock.real_s() - proof.signed_at <= lifetime_s + _CLOCK_SKEW_S:
         raise ValueError(f"the signature of {signer.path} is not recent: check the clocks of both hosts")
@@ -71,7 +71,7 @@ def call_statement(method: str, server: Identity) -> bytes:
 def _load_issued(pem: bytes, ca_pem: bytes) -> x509.Certificate:
     try:
         certificate = x509.load_pem_x509_certificate(pem)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError("the certificate is not in PEM format") from None
     if not any(is_issued_by(certificate, each) for each in x509.load_pem_x509_certificates(ca_pem)):
         raise ValueError("the certificate is not signed by this cluster's authority")

@@ -15,7 +15,7 @@ from base64 import b64encode
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode
 
 import httpx
@@ -24,8 +24,6 @@ from msgspec import Struct, json
 from nodes.core.users.providers import Provider, is_endpoint, is_url
 from nodes.security.outgoing_http import InvalidResponse, Routes, send
 from nodes.security.outgoing_proxy import Proxy, ProxyError
-
-_Value = TypeVar("_Value")
 
 TIMEOUT_S = 4.0
 _RESPONSE_BYTES_MAX = 256 * 1024
@@ -277,7 +275,7 @@ def _explain_refusal(status: int, body: bytes) -> CodeRefused:
     return CodeRefused("has refused the request for an ID token")
 
 
-def _decode(status: int, body: bytes, kind: type[_Value], what: str, advice: str = "") -> _Value:
+def _decode[Value](status: int, body: bytes, kind: type[Value], what: str, advice: str = "") -> Value:
     if status != 200:
         raise ProviderError(f"has returned HTTP status {status} instead of its {what}", advice)
     try:
@@ -286,18 +284,18 @@ def _decode(status: int, body: bytes, kind: type[_Value], what: str, advice: str
         raise ProviderError(f"has sent an invalid {what}", advice) from error
 
 
-class _Cached(Generic[_Value]):
+class _Cached[Value]:
     """The result of ``fetch``. Concurrent callers share one call."""
 
-    def __init__(self, fetch: Callable[[], Awaitable[_Value]], monotonic: Callable[[], float]) -> None:
+    def __init__(self, fetch: Callable[[], Awaitable[Value]], monotonic: Callable[[], float]) -> None:
         self._fetch = fetch
         self._monotonic = monotonic
         self._lock = asyncio.Lock()
-        self._value: _Value
+        self._value: Value
         self._fetched_at_s = self._failed_at_s = -math.inf
         self._problem = ""
 
-    async def get(self, age_s_max: float) -> _Value:
+    async def get(self, age_s_max: float) -> Value:
         if self._monotonic() - self._fetched_at_s < age_s_max:  # also while another caller fetches
             return self._value
         async with self._lock:

@@ -60,7 +60,7 @@ def verify_list(pem: bytes, authorities: Sequence[x509.Certificate]) -> SignedLi
     """Parse and return a signed list. Raises ValueError unless one of the ``authorities`` has signed it."""
     try:
         crl = x509.load_pem_x509_crl(pem)
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         raise ValueError("the revocation list is not signed: it must be an X.509 CRL in PEM format") from None
     if not _is_signed_by_any(crl, authorities):
         raise ValueError("the revocation list is not signed by this cluster's authority")
@@ -107,7 +107,7 @@ def _is_signed_by_any(crl: x509.CertificateRevocationList, authorities: Sequence
     keys = (authority.public_key() for authority in authorities)
     try:
         return any(isinstance(key, ec.EllipticCurvePublicKey) and crl.is_signature_valid(key) for key in keys)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return False
 
 
@@ -119,7 +119,7 @@ def _decode(crl: x509.CertificateRevocationList) -> SignedList:
             names = entry.extensions.get_extension_for_class(x509.CertificateIssuer).value
             [uri] = names.get_values_for_type(x509.UniformResourceIdentifier)
             revoked[parse_identity(uri)] = int(entry.revocation_date_utc.timestamp())
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         raise ValueError("the revocation list was not made by `cluster certs`") from None
     return SignedList(number, revoked, crl.public_bytes(serialization.Encoding.PEM))
 

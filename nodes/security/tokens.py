@@ -103,7 +103,8 @@ def decode_token(token: str, cluster: str, keys: Mapping[str, ec.EllipticCurvePu
     kid = header.get("kid", "")
     if kid not in keys or header != {"alg": _ALGORITHM, "typ": _TYPE, "kid": kid}:
         raise jwt.InvalidTokenError
-    claims = jwt.decode(token, keys[kid], [_ALGORITHM], _DECODE_OPTIONS, audience=cluster, issuer=_issuer(cluster))
+    key = jwt.Key.load(keys[kid], _ALGORITHM)
+    claims = jwt.decode(token, key, [_ALGORITHM], _DECODE_OPTIONS, audience=cluster, issuer=_issuer(cluster))
     binding = claims["cnf"]
     thumbprint = binding.get("x5t#S256") if isinstance(binding, dict) and len(binding) == 1 else None
     is_valid = (
@@ -163,7 +164,7 @@ class TokenIssuer:
 
     def use_keys(self, keys: TokenKeys) -> None:
         """Replace the keys. Tokens that were signed by a retired key stay valid until that key expires."""
-        self._signing_key = keys.signing_key
+        self._signing_key = jwt.Key.load(keys.signing_key, _ALGORITHM)
         self.key_id = key_id(keys.signing_key.public_key())
         self._keys = {key_id(key): (key, float(until)) for key, until in keys.retired}
         self._keys[self.key_id] = keys.signing_key.public_key(), math.inf

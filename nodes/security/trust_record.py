@@ -65,7 +65,7 @@ def decode_trust_record(key: bytes | None, content: bytes) -> TrustRecord:
         document = json.decode(encoded, type=_Document)
         revoked = {parse_identity(uri): before for uri, before in document.revoked.items()}
         return TrustRecord(x509.load_pem_x509_certificates(document.ca_pem), revoked)
-    except (DecodeError, ValueError, x509.InvalidVersion):
+    except DecodeError, ValueError, x509.InvalidVersion:
         raise ValueError("it is damaged") from None
 
 

@@ -18,7 +18,7 @@ from enum import IntEnum
 from functools import partial
 from itertools import chain, dropwhile
 from operator import attrgetter, countOf, itemgetter
-from typing import Any, Generic, TypeVar, get_args
+from typing import Any, get_args
 
 from msgspec import NODEFAULT, DecodeError, Struct, json
 from msgspec.structs import FieldInfo, fields
@@ -27,7 +27,6 @@ from nodes.core.history.hash_chain import PeerCheckpoint
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import IdempotencyKey, Transaction
 
-Stored = TypeVar("Stored", bound=Struct)
 Row = tuple[Any, ...]
 _ReadField = Callable[[Mapping[str, Sequence[Any]]], Iterable[Any]]
 """Takes the values of some rows by column, and returns the values of one field."""
@@ -36,7 +35,7 @@ _NO_KEY = None, None
 _FIRST_RARE = {(Transaction, "kind"), (Entry, "kind"), (Account, "reserved")}
 
 
-class Columns(Generic[Stored]):
+class Columns[Stored: Struct]:
     """The columns of a table that stores one ``record`` in each row.
 
     ``renamed`` provides column names for fields whose own names are SQL keywords.
@@ -96,7 +95,7 @@ class Columns(Generic[Stored]):
         rare = dropwhile(lambda field: (record, field.name) not in _FIRST_RARE, fields(record))
         self._rare |= {prefix + field.name: field.default for field in rare}
         readers = [self._map_field(field, prefix) for field in fields(record)]
-        return lambda columns: map(record, *[read(columns) for read in readers])
+        return lambda columns: map(record, *[read(columns) for read in readers], strict=False)
 
     def _map_field(self, field: FieldInfo, prefix: str) -> _ReadField:
         name, annotation = field.name, field.type
@@ -119,14 +118,14 @@ class Columns(Generic[Stored]):
         if field.default is not NODEFAULT:
             self._defaults[column] = field.default
         if members := _members(annotation):
-            return lambda columns: map(members.get, columns[column], columns[column])
+            return lambda columns: map(members.get, columns[column], columns[column], strict=False)
         return itemgetter(column)
 
 
-def _decode(decoder: json.Decoder[Stored], text: str) -> Stored | None:
+def _decode[Stored: Struct](decoder: json.Decoder[Stored], text: str) -> Stored | None:
     try:
         return decoder.decode(text)
-    except (DecodeError, TypeError):
+    except DecodeError, TypeError:
         return None
 
 

@@ -318,7 +318,7 @@ class _SegmentReader:
 def _decode_header(data: bytes) -> _Header | None:
     try:
         return msgpack.decode(data, type=_Header)
-    except (DecodeError, UnicodeError, RecursionError):
+    except DecodeError, UnicodeError, RecursionError:
         return None
 
 

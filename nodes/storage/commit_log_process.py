@@ -18,7 +18,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 import psutil
 
@@ -26,9 +26,6 @@ from nodes.common.hung_disk import HUNG_AFTER_S, DiskHung
 from nodes.common.location import LogLocation
 from nodes.common.platform import set_parent_death_signal
 from nodes.storage.commit_log_files import LogFiles
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _BLOCKING_WAIT_MS = 10
 """Most calls finish so soon that blocking the event loop is cheaper than returning to it."""
@@ -49,7 +46,9 @@ class DirectCaller:
     def __init__(self, location: LogLocation, key: bytes) -> None:
         self._files = LogFiles(location, key)
 
-    async def call(self, method: Callable[Concatenate[LogFiles, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call[**P, T](
+        self, method: Callable[Concatenate[LogFiles, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Return the result of a method of `LogFiles`."""
         return method(self._files, *args, **kwargs)
 
@@ -69,7 +68,9 @@ class ProcessCaller:
         self._lock = asyncio.Lock()
         self._child: _Child | None = None
 
-    async def call(self, method: Callable[Concatenate[LogFiles, P], T], *args: P.args, **kwargs: P.kwargs) -> T:
+    async def call[**P, T](
+        self, method: Callable[Concatenate[LogFiles, P], T], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Return the result of a method of `LogFiles`, or raise its OSError.
 
         Raises `DiskHung` if the method takes too long. Until that method returns, later calls fail immediately.
@@ -92,7 +93,7 @@ class ProcessCaller:
             self._child.close()
             self._child = None
 
-    async def _wait(self, child: "_Child") -> object:
+    async def _wait(self, child: _Child) -> object:
         try:
             while not child.exchange(0 if child.waited_s else _BLOCKING_WAIT_MS):
                 polled_at_s = time.monotonic()
@@ -103,7 +104,7 @@ class ProcessCaller:
                 await asyncio.sleep(_POLL_INTERVAL_S)
                 elapsed_s = min(time.monotonic() - polled_at_s, _POLL_COUNTED_MAX_S)
                 child.waited_s += elapsed_s * (_RUNNING_WEIGHT if child.is_running() else 1)
-        except (EOFError, BrokenPipeError):
+        except EOFError, BrokenPipeError:
             self.close()
             raise ChildProcessError("the process that writes the log has exited") from None
         return child.result

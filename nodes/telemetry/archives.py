@@ -10,10 +10,10 @@ payment.
 
 import re
 import shutil
-import sys
 import threading
 import time
 from collections.abc import Collection, Iterator
+from compression import zstd
 from contextlib import contextmanager, suppress
 from io import BufferedIOBase
 from pathlib import Path
@@ -22,11 +22,6 @@ from nodes.common.clock import clock
 from nodes.common.errors import print_error
 from nodes.common.files import open_regular
 from nodes.common.platform import fsync, fsync_directory
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MAX_BYTES = 64 * 1024 * 1024
 """The size at which a log is archived."""

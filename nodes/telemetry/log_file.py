@@ -23,7 +23,7 @@ _MAX_BYTES = 20 * 1024 * 1024
 _BACKUP_COUNT = 5
 _REOPEN_CHECK_INTERVAL_S = 1.0
 
-_open_files: "WeakSet[LogFile]" = WeakSet()
+_open_files: WeakSet[LogFile] = WeakSet()
 
 
 class LogFile:

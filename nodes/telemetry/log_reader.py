@@ -40,7 +40,7 @@ class LogLine:
         """The line parsed as a JSON object. Any other line is returned under the key ``event``."""
         try:
             parsed = json.loads(self.text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             parsed = None
         if not isinstance(parsed, dict):
             return {"event": self.text}

@@ -14,7 +14,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
-from typing import Any, BinaryIO, TypeAlias, cast
+from typing import Any, BinaryIO, cast
 from uuid import UUID
 
 import msgspec
@@ -33,7 +33,7 @@ from nodes.core.validation import format_payment_id
 from nodes.telemetry.log_file import LogFile
 from nodes.telemetry.log_stream import LogStream
 
-EventLog: TypeAlias = FilteringBoundLogger
+type EventLog = FilteringBoundLogger
 """A structlog logger: ``log.info("event_name", key=value)``, also ``warning``, ``error`` and ``critical``."""
 
 STDOUT = Path("-")

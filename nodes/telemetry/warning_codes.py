@@ -127,13 +127,13 @@ class NodeWarning:
     subject: str = ""
 
 
-def add_warning(status: "GetStatusResponse", code: WarningCode, text: str, subject: str = "") -> None:
+def add_warning(status: GetStatusResponse, code: WarningCode, text: str, subject: str = "") -> None:
     """Add a warning to ``status``, both with its code and as plain text."""
     status.coded_warnings.add(code=code, text=text, subject=subject)
     status.warnings.append(text)
 
 
-def read_warnings(status: "GetStatusResponse") -> list[NodeWarning]:
+def read_warnings(status: GetStatusResponse) -> list[NodeWarning]:
     """Return all warnings in ``status``."""
     return [NodeWarning(WarningCode(sent.code), sent.text, sent.subject) for sent in status.coded_warnings]
 

@@ -116,7 +116,7 @@ def prepares_from_proto(message: pb.Prepares, epoch: int) -> list[Prepare]:
         if index >= len(transactions):
             raise ProtocolError("terms: must each belong to a request in the message")
         transactions[index] = _with_terms(transactions[index], terms)
-    consents = map(Consent, map(tokens.__getitem__, indexes), fingerprints, times)
+    consents = map(Consent, map(tokens.__getitem__, indexes), fingerprints, times, strict=False)
     return list(map(Prepare, transactions, repeat(epoch), consents))
 
 
@@ -208,7 +208,7 @@ def votes_from_proto(message: pb.Votes) -> list[Vote]:
     )
     known_kinds = map(_VOTE_KINDS.get, kinds, repeat(VoteKind.NO))
     known_reasons = map(_REASONS.get, reasons, repeat(Reason.ABORTED_BY_BANK))
-    return list(map(Vote, ids, initiators, epochs, known_kinds, known_reasons))
+    return list(map(Vote, ids, initiators, epochs, known_kinds, known_reasons, strict=False))
 
 
 def decisions_to_proto(decisions: Sequence[DecisionMessage]) -> pb.Decisions:
@@ -224,7 +224,11 @@ def decisions_to_proto(decisions: Sequence[DecisionMessage]) -> pb.Decisions:
 def decisions_from_proto(message: pb.Decisions) -> list[DecisionMessage]:
     """Decode and validate decisions. Raises `ProtocolError`."""
     decisions = list(
-        map(DecisionMessage, *_columns(message.payment_ids, message.payers, message.epochs, message.commits))
+        map(
+            DecisionMessage,
+            *_columns(message.payment_ids, message.payers, message.epochs, message.commits),
+            strict=False,
+        )
     )
     validate_keys(decisions)
     return decisions

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 from interbank import ClientError, OutcomeUnknown, Unavailable
 from interbank.errors import Internal
@@ -12,13 +12,11 @@ from interbank.retry import is_transient
 from interbank.tls import Tls, TlsFiles, load_tls
 from interbank.v1 import bank_pb2
 from nodes.core.validation import ProtocolError
-from nodes.rpc.calls import Response, UnaryRequest
+from nodes.rpc.calls import UnaryRequest
 from nodes.wire.validation import validate_attempts, validate_holds, validate_reconciliation
 from orchestrator.admin.connection import NodeConnection
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.config.topology import ClusterConfig, Member
-
-Result = TypeVar("Result")
 
 NO_RESPONSE = "it does not respond"
 """The reason that is reported for a node that is down or has timed out."""
@@ -41,7 +39,9 @@ class AdminClient(NodeConnection):
     def __init__(self, address: str, tls: Tls, bank: str | None = None) -> None:
         super().__init__(address, tls, peer=Identity(tls.identity.cluster, PeerKind.BANK, bank) if bank else None)
 
-    def _call(self, get_method: Callable[[], Callable[..., Result]], request: Any, **options: Any) -> Result:
+    def _call[Result](
+        self, get_method: Callable[[], Callable[..., Result]], request: Any, **options: Any
+    ) -> Result:
         for pause_s in _FAILOVER_PAUSES_S if "," in self._address else ():
             try:
                 return super()._call(get_method, request, **options)
@@ -51,7 +51,7 @@ class AdminClient(NodeConnection):
             time.sleep(pause_s)
         return super()._call(get_method, request, **options)
 
-    def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+    def call[Response](self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
         """Call the RPC that takes ``request``. Raises `interbank.errors.Internal` for a bank's invalid records."""
         response = super().call(request, timeout_s)
         if validate := _VALIDATORS.get(type(response)):
@@ -78,7 +78,7 @@ def connect_member(config: ClusterConfig, member: Member) -> AdminClient:
     return AdminClient(member.address, load_operator_tls(config.folder), bank)
 
 
-def query_banks(
+def query_banks[Result](
     config: ClusterConfig, query: Callable[[AdminClient], Result], names: Collection[str] = ()
 ) -> tuple[dict[str, Result], dict[str, str]]:
     """Run ``query`` against the banks in ``names``, or against all banks if ``names`` is empty.
@@ -98,7 +98,7 @@ def query_banks(
     for name, future in futures.items():
         try:
             results[name] = future.result()
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             errors[name] = NO_RESPONSE
         except ClientError as error:
             errors[name] = str(error)

@@ -10,7 +10,6 @@ from interbank.connection import Connection
 from nodes.rpc import bulk
 from nodes.rpc.calls import (
     PagedRequest,
-    Response,
     StreamRequest,
     UnaryRequest,
     bind_method,
@@ -23,7 +22,7 @@ from nodes.rpc.calls import (
 class NodeConnection(Connection):
     """A blocking connection that can call any RPC of a node. Every method can raise `interbank.ClientError`."""
 
-    def call(self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
+    def call[Response](self, request: UnaryRequest[Response], timeout_s: float | None = None) -> Response:
         """Call the RPC that takes ``request``. The default timeout suits a query, or a change without a bank."""
 
         def bind() -> Any:
@@ -34,7 +33,9 @@ class NodeConnection(Connection):
         response: Response = self._call(bind, request, timeout=timeout_s)
         return response
 
-    def pages(self, request: PagedRequest[Response], timeout_s: float | None = None) -> Iterator[Response]:
+    def pages[Response](
+        self, request: PagedRequest[Response], timeout_s: float | None = None
+    ) -> Iterator[Response]:
         """Yield each page of a list, with one `call` for each."""
         following: PagedRequest[Response] | None = request
         while following is not None:
@@ -42,7 +43,7 @@ class NodeConnection(Connection):
             following = request_next_page(following, page)
             yield page
 
-    def stream(self, requests: Sequence[StreamRequest[Response]], timeout_s: float) -> list[Response]:
+    def stream[Response](self, requests: Sequence[StreamRequest[Response]], timeout_s: float) -> list[Response]:
         """Send one or more requests as a stream, and return all responses. A retry sends the whole stream."""
         request_type: Any = type(requests[0])
         method = find_method(request_type)

@@ -40,7 +40,7 @@ def choose_settings(
         path = directory / APPLIED_SETTINGS
         try:
             found = read_settings(path, key or b"")
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
         except (OSError, ValueError) as error:
             notes.append(

@@ -212,7 +212,7 @@ class Restic:
         return "; ".join(line[:200] for line in dict.fromkeys([*lines[:1], *lines[-1:]]))
 
 
-def _kill_tree(process: "subprocess.Popen[bytes]") -> None:
+def _kill_tree(process: subprocess.Popen[bytes]) -> None:
     """Kill restic and its ssh or rclone, which may be in a process group of its own."""
     children = []
     with suppress(psutil.Error):

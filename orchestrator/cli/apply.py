@@ -130,7 +130,7 @@ def apply(
     )
 
 
-def _run_job(config: "ClusterConfig", actor: str, *, add_only: bool, dry_run: bool, yes: bool) -> "Applied":
+def _run_job(config: ClusterConfig, actor: str, *, add_only: bool, dry_run: bool, yes: bool) -> Applied:
     from orchestrator.admin.registry import apply as jobs
 
     if add_only:
@@ -140,7 +140,7 @@ def _run_job(config: "ClusterConfig", actor: str, *, add_only: bool, dry_run: bo
     return jobs.apply_overwrite(config, actor, (lambda _: None) if yes else _ask)
 
 
-def _ask(plan: "Applied") -> None:
+def _ask(plan: Applied) -> None:
     click.echo("\n".join([*describe_changes(plan.changes), *plan.notes]), err=True)
     has_warnings = plan.may_refuse_accounts or any(change.warnings for change in plan.changes)
     question = "Apply these changes despite the warnings?" if has_warnings else "Apply these changes?"
@@ -153,8 +153,8 @@ def _ask(plan: "Applied") -> None:
 
 
 def offer_mail(
-    config: "ClusterConfig", actor: str, applied: "Applied", *, is_agreed: bool = False, dry_run: bool = False
-) -> "Applied":
+    config: ClusterConfig, actor: str, applied: Applied, *, is_agreed: bool = False, dry_run: bool = False
+) -> Applied:
     """Ask at a terminal whether existing addresses may become credentials, and add the outcome to ``applied``."""
     from orchestrator.admin.registry.settings import trust_addresses
 
@@ -183,11 +183,11 @@ def _resume_rejected_start(folder: ClusterFolder) -> None:
             send_command(folder.control_socket, {"do": "apply"})
 
 
-def _list_warnings(changes: Sequence["AppliedChange"]) -> list[str]:
+def _list_warnings(changes: Sequence[AppliedChange]) -> list[str]:
     return [f"{each.name}: the file {text}" for each in changes for text in each.warnings]
 
 
-def describe_changes(changes: Sequence["AppliedChange"]) -> list[str]:
+def describe_changes(changes: Sequence[AppliedChange]) -> list[str]:
     """Return the lines of a plan, with the warnings last. Only additions beyond the first 50 are left out."""
     shown = [
         each for index, each in enumerate(changes) if index < _CHANGES_SHOWN or each.overwrites or not each.id

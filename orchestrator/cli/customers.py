@@ -196,7 +196,7 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
         _print([gateway.remove(name, reason or "cluster customer remove")], output)
 
 
-def _connect(**options: Any) -> "CustomerClient":
+def _connect(**options: Any) -> CustomerClient:
     from orchestrator.admin.registry.customers import CustomerClient
 
     return CustomerClient(*find_gateway(**options))
@@ -235,7 +235,7 @@ def _read_customers(
     return customers
 
 
-def _refuse_other_people(file: Path, customers: dict[int, dict[str, str]], enrolled: Iterable["Customer"]) -> None:
+def _refuse_other_people(file: Path, customers: dict[int, dict[str, str]], enrolled: Iterable[Customer]) -> None:
     """Report each line that contradicts an earlier enrolment. The gateway would refuse only that line's batch."""
     subjects = {known.name: known.subject for known in enrolled}
     names, errors = {subject: name for name, subject in subjects.items()}, []
@@ -252,7 +252,7 @@ def _refuse_other_people(file: Path, customers: dict[int, dict[str, str]], enrol
         raise CommandError("\n".join(["no customer was enrolled, because the file has errors:", *errors]))
 
 
-def _print(customers: Iterable["Customer"], output: str) -> None:
+def _print(customers: Iterable[Customer], output: str) -> None:
     from interbank.v1.customer_pb2 import CustomerStatus
 
     rows = [

@@ -218,7 +218,7 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
     print_result(output, message, written=str(target))
 
 
-def _load_exportable(folder: ClusterFolder, *, ships_users: bool = False) -> "ClusterConfig":
+def _load_exportable(folder: ClusterFolder, *, ships_users: bool = False) -> ClusterConfig:
     from orchestrator.admin.registry.demo_passwords import require_safeguards
     from orchestrator.config.cluster_yaml import load_config
 
@@ -228,7 +228,7 @@ def _load_exportable(folder: ClusterFolder, *, ships_users: bool = False) -> "Cl
 
 
 def _deploy(
-    write: "Callable[[ClusterConfig, Path], list[str] | None]",
+    write: Callable[[ClusterConfig, Path], list[str] | None],
     folder: ClusterFolder,
     target: Path,
     output: str,

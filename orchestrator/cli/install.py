@@ -134,7 +134,7 @@ def install(
     print_result(output, "\n".join(map(escape_unprintable, lines)), steps=[step.name.lower() for step in steps])
 
 
-def _carry_out(installer: "Installer", steps: list["Step"], *, yes: bool) -> None:
+def _carry_out(installer: Installer, steps: list[Step], *, yes: bool) -> None:
     click.echo("The plan:", err=True)
     for number, step in enumerate(steps, 1):
         click.echo(f"  {number}. {installer.describe(step)}", err=True)
@@ -146,12 +146,12 @@ def _carry_out(installer: "Installer", steps: list["Step"], *, yes: bool) -> Non
         click.echo(f"[{number}/{len(steps)}] {step.value}", err=True)
         try:
             installer.perform(step)
-        except (click.Abort, KeyboardInterrupt):
+        except click.Abort, KeyboardInterrupt:
             click.echo("\nRepeat this command to finish the work.", err=True)
             raise
 
 
-def _conclude(mode: "Mode", cluster: "Cluster", *, has_changed: bool) -> list[str]:
+def _conclude(mode: Mode, cluster: Cluster, *, has_changed: bool) -> list[str]:
     from orchestrator.install.plan import Mode, Stage
 
     urls = " and ".join(site.url for site in cluster.publication.sites)

@@ -105,7 +105,7 @@ def installation_options(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
-def read_installation(choices: dict[str, Any]) -> "Installation | None":
+def read_installation(choices: dict[str, Any]) -> Installation | None:
     """Convert the values of the options, or return None if none was given. Raises `click.UsageError`."""
     from orchestrator.config.installation import Installation
 

@@ -202,7 +202,7 @@ def _read_stdin() -> Iterator[str]:
         raise CommandError("the script is not valid text; save it as UTF-8") from None
 
 
-def _password_sources(user: str, given: str | None, *, is_interactive: bool) -> "Passwords":
+def _password_sources(user: str, given: str | None, *, is_interactive: bool) -> Passwords:
     from orchestrator.shell.session import Passwords
 
     known = os.environ.get("CLUSTER_PASSWORD") if given is None else given

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Iterator, Mapping
 from itertools import product
-from typing import TypeVar
 
 from pydantic import ValidationError
 
@@ -33,7 +32,6 @@ from orchestrator.config.strict_yaml import KeyPath, YamlDocument
 from orchestrator.config.topology import ClusterConfig
 
 _LOCAL_HOST = re.compile(r"localhost|127\..*|0\.0\.0\.0|::1?")
-SectionT = TypeVar("SectionT", bound=Section)
 
 
 def check_sections(document: YamlDocument) -> None:
@@ -74,7 +72,7 @@ def _diagnose_staff_url(console: ConsoleConfig) -> str:
     return ""
 
 
-def _valid_section(document: YamlDocument, model: type[SectionT], *key: str) -> SectionT | None:
+def _valid_section[SectionT: Section](document: YamlDocument, model: type[SectionT], *key: str) -> SectionT | None:
     """Return one section, or None if it is invalid, so that conflicts are reported along with other errors."""
     try:
         return model.model_validate(document.section(*key))

@@ -235,7 +235,7 @@ class ClusterFolder:
         """Return the contents of `service_names` by node, which is empty if there has been no such export."""
         try:
             return dict(json.loads(self.service_names.read_bytes())) if self.service_names.exists() else {}
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise CommandError(f"{self.service_names} is damaged: delete it, and export again") from None
 
     @property
@@ -514,7 +514,7 @@ class ClusterFolder:
             return None
         try:
             return Deployment(**json.loads(self.deployment_marker.read_bytes()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise CommandError(f"{self.deployment_marker} is damaged: delete it, and export again") from None
 
     @property

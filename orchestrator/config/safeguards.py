@@ -14,14 +14,14 @@ _BANK_SUGGESTIONS = {
 }
 
 
-def describe_exposure(config: "ClusterConfig", *, is_export: bool = False) -> str:
+def describe_exposure(config: ClusterConfig, *, is_export: bool = False) -> str:
     """Return why a cluster counts as exposed, as a clause for an error message, or "" if it is not exposed."""
     if config.exposures:
         return f"other hosts can log in ({config.exposures[0]})"
     return "it is exported" if is_export or config.is_exported else ""
 
 
-def refuse_test_settings(config: "ClusterConfig", *, is_export: bool = False) -> None:
+def refuse_test_settings(config: ClusterConfig, *, is_export: bool = False) -> None:
     """Raise `CommandError` if an exposed cluster permits fault injection, unless it is declared to be a demo."""
     settings = {"`profile: test`": config.is_test, "`demo: true`": config.demo}
     found = " and ".join(setting for setting, is_set in settings.items() if is_set)
@@ -33,7 +33,7 @@ def refuse_test_settings(config: "ClusterConfig", *, is_export: bool = False) ->
         )
 
 
-def require_choices(config: "ClusterConfig", *, is_export: bool = False) -> None:
+def require_choices(config: ClusterConfig, *, is_export: bool = False) -> None:
     """Raise `CommandError`, with the lines to add, if an exposed cluster leaves a safeguard off by omission.
 
     The first line of the message is complete by itself, because `status` and `doctor` show only that line.

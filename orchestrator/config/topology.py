@@ -383,7 +383,7 @@ class ClusterConfig(ClusterSettings):
         """The connections that pass through the fault proxy. Empty, except in a test cluster that has started."""
         try:
             proxies = json.loads(self.folder.links.read_bytes()) if self.is_test and not self.deployment else {}
-        except (FileNotFoundError, ValueError):  # `up` writes it
+        except FileNotFoundError, ValueError:  # `up` writes it
             return ()
         return tuple(
             Link(caller, member.node, address, member.address, member.name if member.is_replica else "")

@@ -17,7 +17,7 @@ import json
 import re
 from decimal import Decimal
 from pathlib import Path
-from typing import Annotated, Literal, NamedTuple, TypeVar, cast
+from typing import Annotated, Literal, NamedTuple, cast
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, PlainValidator, ValidationError, ValidationInfo
 from pydantic_core import ErrorDetails
@@ -31,8 +31,6 @@ from nodes.core.roles import Role
 from nodes.core.users.merchants import parse_merchant, validate_merchant_name, validate_origin
 from nodes.core.users.registry import DeclaredUser, Merchant
 from nodes.security.passwords import validate_password_hash
-
-_Value = TypeVar("_Value")
 
 USERS_MAX = 200_000
 USERS_BYTES_MAX = 100_000_000
@@ -131,7 +129,7 @@ def _validate_user_name(name: str) -> str:
     return normalize_user(name)
 
 
-def _validate_bank_names(accounts: dict[str, _Value]) -> dict[str, _Value]:
+def _validate_bank_names[Value](accounts: dict[str, Value]) -> dict[str, Value]:
     spellings: dict[str, str] = {}
     for name in accounts:
         if (first := spellings.setdefault(normalize_bank(name[:_VALUE_SHOWN_MAX]), name)) != name:
@@ -351,7 +349,7 @@ def _parse_rows(text: str, file: object) -> list[object]:
         issues = [ConfigIssue("", f"column {error.colno}: not valid JSON: {error.msg}", error.lineno)]
     except ValidationError as error:
         issues = [_to_issue(details, FileSchema) for details in error.errors()]
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         issues = [ConfigIssue("", "the JSON cannot be read: a number is too long, or the nesting is too deep")]
     raise ConfigError.from_issues(file, issues)
 

@@ -96,7 +96,7 @@ def open_relay(namespace: str) -> Iterator[dict[str, str]]:
             stack.callback(kubectl.kill)
             assert kubectl.stdin and kubectl.stdout  # noqa: PT018
             listening = json.loads(kubectl.stdout.readline())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise CommandError(f"`{' '.join(command)}` failed: check kubectl's context, and that pod") from None
         multiplexer, addresses = _Multiplexer(kubectl.stdout, kubectl.stdin), {}
         _spawn(multiplexer.receive, {})

@@ -214,7 +214,7 @@ def _find_mode(path: Path, user: pwd.struct_passwd) -> int:
         place = Path(os.path.normpath(place / rest.pop(0)))
         try:
             mode = (status := place.lstat()).st_mode
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return 0
         # In a sticky directory, nobody can replace another user's file.
         is_shared = stat.S_ISDIR(mode) and mode & (stat.S_IWGRP | stat.S_IWOTH) and not mode & stat.S_ISVTX

@@ -128,7 +128,7 @@ def _ssh_options(keys: Path) -> tuple[str, ...]:
     return tuple(word for option in options for word in ("-o", option))
 
 
-def _run(*command: str, **variables: str) -> "subprocess.CompletedProcess[str]":
+def _run(*command: str, **variables: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(  # noqa: S603
         command, env=os.environ | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
     )

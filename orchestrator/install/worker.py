@@ -261,7 +261,7 @@ def _main() -> None:
             answer = getattr(Worker(job), job.task)() or Answer()
     except (CommandError, ConfigError, DatabaseError, OSError) as error:
         answer = Answer(str(error))
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         answer = Answer("the command was interrupted: repeat it to finish the work")
     sys.stdout.buffer.write(json.encode(answer))
 

@@ -186,7 +186,7 @@ class _Endpoint(asyncio.Protocol):
 class _Connection:
     """One accepted connection of a link. ``on_closed`` is called when both ends have closed."""
 
-    def __init__(self, link: Link, on_closed: Callable[["_Connection"], None]) -> None:
+    def __init__(self, link: Link, on_closed: Callable[[_Connection], None]) -> None:
         self._link = link
         self._on_closed = on_closed
         self._to_server, self._to_caller = _Direction(self.reset), _Direction(self.reset)

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -24,7 +24,6 @@ from nodes.security.private_keys import generate_key, key_pem
 
 PrivateKey = ec.EllipticCurvePrivateKey
 PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
-_Extension = TypeVar("_Extension", bound=x509.ExtensionType)
 
 BACKDATE = timedelta(minutes=5)
 """How long before its creation a certificate becomes valid, to tolerate slow clocks."""
@@ -139,11 +138,13 @@ def valid_from(certificate: x509.Certificate) -> int:
     return int(certificate.not_valid_before_utc.timestamp())
 
 
-def get_extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+def get_extension[Extension: x509.ExtensionType](
+    certificate: x509.Certificate, kind: type[Extension]
+) -> Extension | None:
     """Return an extension, or None if it is missing or malformed."""
     try:
         return certificate.extensions.get_extension_for_class(kind).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return None
 
 
@@ -167,7 +168,7 @@ def load_certificates(path: Path) -> list[x509.Certificate]:
     """Return the certificates in a file."""
     try:
         return x509.load_pem_x509_certificates(decode_file(path.read_bytes()).encode())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return []
 
 
@@ -181,7 +182,7 @@ def load_keys(path: Path) -> list[PrivateKey]:
     try:
         blocks = PRIVATE_KEY_BLOCK.findall(decode_file(path.read_bytes()).encode())
         keys = [serialization.load_pem_private_key(block, password=None) for block in blocks]
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         return []
     return [key for key in keys if isinstance(key, PrivateKey)]
 
@@ -190,7 +191,7 @@ def load_requested_key(path: Path) -> PublicKey | None:
     """Return the key of the signing request in a file."""
     try:
         key = x509.load_pem_x509_csr(path.read_bytes()).public_key()
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     return key if isinstance(key, PublicKey) else None
 

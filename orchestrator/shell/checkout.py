@@ -70,7 +70,7 @@ def approve(
                 command.link, account, grants_mandate=grants_mandate, password=password, idempotency_key=key
             )
         )
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         with suppress(OSError):  # after SIGHUP there is no terminal
             click.echo(_UNKNOWN, err=True)
         raise

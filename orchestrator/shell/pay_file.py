@@ -79,7 +79,7 @@ def _pay(session: ShellSession, file: PaymentFile, report: Path, *, force: bool)
             bar.update("Paying")
             result = session.pay_file(file, force=force, progress=lambda done, _: bar.update("Paying", done))
         is_written = _write_report(report, result.report())
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         with suppress(OSError):  # after SIGHUP there is no terminal
             click.echo(f"Interrupted; some payments may have been made. {_RUN_AGAIN}", err=True)
         raise

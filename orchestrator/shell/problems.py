@@ -16,7 +16,7 @@ class Problem:
         return bool(self.message)
 
     @property
-    def brief(self) -> "Problem":
+    def brief(self) -> Problem:
         """The problem without the gateway's advice to retry."""
         return Problem(self.cause.brief_message, self.cause) if isinstance(self.cause, NotStarted) else self
 

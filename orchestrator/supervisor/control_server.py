@@ -19,7 +19,7 @@ from nodes.common.files import atomic_write
 from nodes.common.platform import peer_credentials, short_socket_path
 from nodes.control.client import Message, read_token, token_path
 
-Responses = AsyncGenerator[Message, None]
+Responses = AsyncGenerator[Message]
 _TOKEN_BYTES = 32
 
 

@@ -55,7 +55,7 @@ class EventRecorder:
             queue.put_nowait(entry)
         return entry
 
-    async def read(self, count: int, *, follow: bool) -> AsyncGenerator[SupervisorEvent, None]:
+    async def read(self, count: int, *, follow: bool) -> AsyncGenerator[SupervisorEvent]:
         """Yield the latest ``count`` events, oldest first. With ``follow``, then yield each new event too."""
         queue: asyncio.Queue[SupervisorEvent] = asyncio.Queue()
         self._followers.add(queue)

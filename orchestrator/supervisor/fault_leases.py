@@ -57,7 +57,7 @@ class FaultLeases:
         """Return the active faults as JSON objects."""
         return [lease.describe() for lease in self._leases.values()]
 
-    async def inject(self, fields: Message, for_s: float) -> AsyncGenerator[Message, None]:
+    async def inject(self, fields: Message, for_s: float) -> AsyncGenerator[Message]:
         """Inject this `NetworkFault`, and yield it at every heartbeat. Closing the generator heals it.
 
         Raises ValueError if there is no such link or process.

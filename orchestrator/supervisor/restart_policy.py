@@ -41,7 +41,7 @@ import os
 import signal
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from nodes.common.startup import STACK_SIGNAL
 from nodes.control.codes import ReasonCode
@@ -146,7 +146,7 @@ class TimerExpired:
     """`NodeState.deadline_s` has passed."""
 
 
-PolicyEvent: TypeAlias = Start | Stop | CheckPassed | CheckFailed | Exited | Paused | Resumed | TimerExpired
+type PolicyEvent = Start | Stop | CheckPassed | CheckFailed | Exited | Paused | Resumed | TimerExpired
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +197,7 @@ class NodeState:
         return self.next_start_s if self.next_start_s is not None else self.kill_at_s
 
 
-Transition: TypeAlias = tuple[NodeState, ProcessAction]
+type Transition = tuple[NodeState, ProcessAction]
 
 
 def step(node: NodeState, event: PolicyEvent, policy: RestartPolicy, now_s: float, jitter: float) -> Transition:

@@ -145,11 +145,11 @@ class DbosWorkers:
         return samples
 
 
-def _send(worker: "subprocess.Popen[str]", **message: object) -> None:
+def _send(worker: subprocess.Popen[str], **message: object) -> None:
     print(json.dumps(message), file=worker.stdin, flush=True)
 
 
-def _receive(worker: "subprocess.Popen[str]") -> Any:
+def _receive(worker: subprocess.Popen[str]) -> Any:
     assert worker.stdout is not None
     if line := worker.stdout.readline():
         return json.loads(line)

@@ -50,7 +50,7 @@ class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "wrong user or password")
         expires_at = datetime.now(UTC) + _SESSION_LIFETIME
         claims = {"sub": request.user, "exp": expires_at, "cnf": _thumbprint(_certificate(context))}
-        response = pb.LoginResponse(token=jwt.encode(claims, self._key, "ES256"), user=request.user)
+        response = pb.LoginResponse(token=jwt.encode(claims, jwt.Key.load(self._key, "ES256")), user=request.user)
         response.expires_at.FromDatetime(expires_at)
         return response
 
@@ -109,7 +109,7 @@ class FairPeer(payment_pb2_grpc.PaymentServiceServicer):
         return customer
 
     def _verify(self, authorization: str, certificate: bytes) -> tuple[int, float]:
-        claims = jwt.decode(authorization.removeprefix("Bearer "), self._key.public_key(), ["ES256"])
+        claims = jwt.decode(authorization.removeprefix("Bearer "), jwt.Key.load(self._key.public_key(), "ES256"))
         if claims["cnf"] != _thumbprint(certificate):
             raise jwt.InvalidTokenError("the token was issued to another certificate")
         return self._customers[claims["sub"]], claims["exp"]

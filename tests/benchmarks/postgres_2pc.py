@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Collection, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 import asyncpg
 import msgspec
@@ -40,8 +40,6 @@ _TOTALS = f"""
     FROM entry
 """
 """A payment's debit and credit cancel out in the sum of the two banks' checksums."""
-
-_Result = TypeVar("_Result")
 
 
 class Account(NamedTuple):
@@ -212,9 +210,9 @@ class Coordinator:
             self._idle.put_nowait(lane)
 
 
-async def _both(
-    first: Coroutine[Any, Any, _Result], second: Coroutine[Any, Any, _Result]
-) -> tuple[_Result, _Result]:
+async def _both[Result](
+    first: Coroutine[Any, Any, Result], second: Coroutine[Any, Any, Result]
+) -> tuple[Result, Result]:
     """Run two statements in parallel. Unlike `asyncio.gather`, wait for both also if one fails."""
     task = asyncio.create_task(second)
     try:

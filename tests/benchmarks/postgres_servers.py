@@ -84,7 +84,7 @@ class Server:
                 return await asyncpg.connect(
                     host="localhost", port=self.port, user=_USER, database=self.database, ssl=tls
                 )
-            except (OSError, asyncpg.PostgresError):
+            except OSError, asyncpg.PostgresError:
                 if deadline.has_expired():
                     raise
                 await asyncio.sleep(deadline.pause_s)
@@ -109,7 +109,7 @@ def run_server(parent: Path, certificates: ClusterFolder) -> Iterator[Server]:
             process.send_signal(signal.SIGQUIT)  # an immediate shutdown, without a checkpoint
 
 
-def _start(programs: Path, root: Path, port: int, certificates: ClusterFolder) -> "subprocess.Popen[bytes]":
+def _start(programs: Path, root: Path, port: int, certificates: ClusterFolder) -> subprocess.Popen[bytes]:
     data = root / "data"
     for source, target in (
         (certificates.ca_certificate, "ca.crt"),

@@ -17,7 +17,7 @@ def only_fields_of(recorded, value):
     if isinstance(recorded, dict) and isinstance(value, dict):
         return {name: only_fields_of(recorded[name], value[name]) for name in recorded if name in value}
     if isinstance(recorded, list) and isinstance(value, list) and len(recorded) == len(value):
-        return list(map(only_fields_of, recorded, value))
+        return list(map(only_fields_of, recorded, value, strict=False))
     return value
 
 

@@ -46,7 +46,6 @@ def test_the_saved_keys_bring_back_every_payment_on_a_new_machine(keys, tmp_path
     with RunningCluster(tmp_path / "cluster") as cluster:
         shutil.rmtree(cluster.folder)
         with tarfile.open(keys.with_name(COPIES)) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # It is new in Python 3.11.4.
             archive.extractall(cluster.folder)
         if has_repository := (cluster.folder / REPOSITORY).exists():
             require_programs("restic")

@@ -81,7 +81,7 @@ class Clients(NamedTuple):
 
     users: dict[str, Client]
     operator: AdminClient
-    guests: dict[type["Access"], _SwitchingClient]
+    guests: dict[type[Access], _SwitchingClient]
     """One for each stream of access, because a client has one session at a time."""
 
 

@@ -29,8 +29,6 @@ PHONE = {"viewport": {"width": 390, "height": 844}}
 def cluster(tmp_path_factory):
     """Run a cluster in which both banks and the staff have one provider. HDFC has enrolled carol, with 500.00."""
     require_programs("node", "npm")
-    if subprocess.run(["node", "-e", "URL.parse('')"], capture_output=True, check=False).returncode:
-        skip_for_lack_of("Node.js 20.18 or later")
     folder, port = tmp_path_factory.mktemp("provider"), str(reserve_port())
     for name in "package.json", "package-lock.json", "provider.mjs":
         shutil.copy(Path(__file__).parents[1] / "support/provider" / name, folder)

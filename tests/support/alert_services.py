@@ -36,7 +36,7 @@ class Mailbox:
         return "250 OK"
 
     @contextmanager
-    def running(self) -> Iterator["Mailbox"]:
+    def running(self) -> Iterator[Mailbox]:
         controller = Controller(
             self,
             "127.0.0.1",
@@ -70,7 +70,7 @@ class Receiver:
         self.is_awake.set()
 
     @contextmanager
-    def running(self) -> Iterator["Receiver"]:
+    def running(self) -> Iterator[Receiver]:
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):

@@ -72,8 +72,6 @@ def _report() -> None:
 
 
 if __name__ == "__main__":
-    if sys.version_info < (3, 13):
-        sys.exit("error: this needs Python 3.13 or later; run `make clean`, and set CLUSTER_PYTHON")
     exit_code = _record(sys.argv[1:])
     _report()
     sys.exit(exit_code)

@@ -34,7 +34,9 @@ def public_jwk(name: str) -> dict[str, Any]:
 
 def sign(claims: dict[str, Any], key: str = "first", kid: str = "") -> str:
     """Return a token of any claims, even those that PyJWT would refuse."""
-    return jwt.PyJWS().encode(json.dumps(claims).encode(), rsa_key(key), "RS256", {"kid": kid or key})
+    return jwt.PyJWS().encode(
+        json.dumps(claims).encode(), jwt.Key.load(rsa_key(key), "RS256"), "RS256", {"kid": kid or key}
+    )
 
 
 class FakeProvider(ThreadingHTTPServer):

@@ -285,7 +285,7 @@ class RollsBackOnlyTheAnswers(Correct):
 @fails("list-order")
 class ChecksTheListFirst(Correct):
     def answer_all(self, transfers):
-        return list(map(self.book, transfers, [self._check(each) for each in transfers]))
+        return list(map(self.book, transfers, [self._check(each) for each in transfers], strict=False))
 
 
 @fails("list-order")

@@ -77,7 +77,7 @@ class TypedForm:
         files = {name: ("upload", values.pop(name, b"")) for name in uploads}
         return self.page.visitor.request("POST", self.url, data=values, files=files or None, headers=headers)
 
-    def with_answer(self) -> "TypedForm":
+    def with_answer(self) -> TypedForm:
         """Submit the form, and return it with the fields that the answer adds, such as those of a preview."""
         element = deepcopy(self.element)
         element.cssselect(".answer")[0].extend(self.submit().select("body > *"))

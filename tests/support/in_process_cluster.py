@@ -136,7 +136,7 @@ class InProcessCluster:
             if bank not in skipped:
                 self.send(bank, [], decisions)
 
-    def copy(self, folder: Path) -> "InProcessCluster":
+    def copy(self, folder: Path) -> InProcessCluster:
         """Return a stopped cluster with copies of the files."""
         copied = copy.copy(self)
         copied.paths = {name: Path(shutil.copy(path, folder)) for name, path in self.paths.items()}

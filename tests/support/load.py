@@ -24,7 +24,7 @@ class Load:
     check ``is_over``.
     """
 
-    def __init__(self, *customers: Callable[["Load"], None], begins_with: int) -> None:
+    def __init__(self, *customers: Callable[[Load], None], begins_with: int) -> None:
         self.paid = 0
         self.rounds = 0
         self.failures: list[str] = []
@@ -58,7 +58,7 @@ class Load:
         goal = self.paid + count
         wait_until(lambda: self.paid >= goal or bool(self.failures), "payments")
 
-    def _keep_paying(self, round_: Callable[["Load"], None]) -> None:
+    def _keep_paying(self, round_: Callable[[Load], None]) -> None:
         try:
             while not self.is_over and not self.failures:
                 self.rounds += 1

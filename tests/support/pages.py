@@ -142,7 +142,7 @@ def serve_console(
 class Page:
     """A response. For an event stream, ``text`` is the first fragment."""
 
-    def __init__(self, visitor: "Visitor", response: httpx.Response) -> None:
+    def __init__(self, visitor: Visitor, response: httpx.Response) -> None:
         self.visitor, self.response = visitor, response
         self.status, self.headers = response.status_code, response.headers
         self.location = self.headers.get("location") or self.headers.get("hx-redirect")
@@ -167,11 +167,11 @@ class Page:
         """Return an attribute of the first element that matches a CSS selector."""
         return self.select(selector)[0].attrib[name]
 
-    def follow(self, selector: str = "") -> "Page":
+    def follow(self, selector: str = "") -> Page:
         """Open the first link that matches a CSS selector, or by default the target of a redirect."""
         return self.visitor.get(self.attribute(selector, "href") if selector else self.location)
 
-    def form(self, path: str = "", **typed: Any) -> "Form":
+    def form(self, path: str = "", **typed: Any) -> Form:
         """Fill in the first form that has the fields in ``typed``, and whose URL contains ``path``."""
         for element in self.select("form[method=post], form[hx-post]"):
             url = element.get("hx-post") or element.get("action")
@@ -195,7 +195,7 @@ def read_events(response: httpx.Response) -> Iterator[tuple[str, str]]:
 class Form:
     """A form that has been filled in."""
 
-    def __init__(self, visitor: "Visitor", url: str, fields: dict[str, Any]) -> None:
+    def __init__(self, visitor: Visitor, url: str, fields: dict[str, Any]) -> None:
         self.visitor, self.url, self.fields = visitor, url, fields
 
     def submit(self, headers: dict[str, str] | None = None, **changes: Any) -> Page:
@@ -232,7 +232,7 @@ class Visitor:
         kind = "checkout-" if path.startswith("/pay/") else "session-"
         return next((value.split(".")[-3] for name, value in self.cookies.items() if name.startswith(kind)), "")
 
-    def copy(self) -> "Visitor":
+    def copy(self) -> Visitor:
         """Return another browser that has the same cookies."""
         return Visitor(self.url, httpx.Cookies(self.cookies))
 

@@ -35,7 +35,7 @@ PASSWORD = "correct-horse-battery"
 class Postgres:
     """One server, with its files in ``folder``. With a ``primary`` it is a standby of that, named ``standby``."""
 
-    def __init__(self, folder: Path, primary: "Postgres | None" = None) -> None:
+    def __init__(self, folder: Path, primary: Postgres | None = None) -> None:
         try:
             programs = find_programs()
         except CommandError:
@@ -92,7 +92,7 @@ class Postgres:
         self.process.send_signal(signal.SIGQUIT)
         self.process.wait()
 
-    def __enter__(self) -> "Postgres":
+    def __enter__(self) -> Postgres:
         self.start()
         return self
 

@@ -33,14 +33,14 @@ def environment(password: str = "", **variables: str) -> dict[str, str]:
     return {**inherited, **({"CLUSTER_PASSWORD": password} if password else {}), **_VARIABLES, **variables}
 
 
-def begin(folder: Path, *args: str, password: str = "", **options: Any) -> "subprocess.Popen[str]":
+def begin(folder: Path, *args: str, password: str = "", **options: Any) -> subprocess.Popen[str]:
     """Start a `cluster` command in a folder and in a new interpreter, with the options of `subprocess.Popen`."""
     return _handle(folder, password).spawn(*args, **{"env": _VARIABLES, **options})
 
 
 def call(
     folder: Path, *args: str, password: str = "", stdin: str = "", **variables: str
-) -> "subprocess.CompletedProcess[str]":
+) -> subprocess.CompletedProcess[str]:
     """Run a `cluster` command in a folder to completion, with additional environment ``variables``."""
     handle = _handle(folder, password)
     handle.command = forked_command()
@@ -137,13 +137,13 @@ class RunningCluster:
     def __exit__(self, *_: object) -> None:
         _handle(self.folder).down()
 
-    def run(self, *args: str, expect: int | None = 0, **options: Any) -> "subprocess.CompletedProcess[str]":
+    def run(self, *args: str, expect: int | None = 0, **options: Any) -> subprocess.CompletedProcess[str]:
         """Run a command to completion, with the options of `call`. ``expect`` is the exit code, None for any."""
         done = call(self.folder, *args, **options)
         assert expect in (None, done.returncode), f"{args}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done
 
-    def begin(self, *args: str, **options: Any) -> "subprocess.Popen[str]":
+    def begin(self, *args: str, **options: Any) -> subprocess.Popen[str]:
         """Start a command, with the options of `subprocess.Popen`."""
         return begin(self.folder, *args, **options)
 

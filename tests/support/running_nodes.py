@@ -224,7 +224,7 @@ class RunningNodes:
         wait_until(is_ready, f"{name} ready")
 
     @contextmanager
-    def client(self, user: str = "alice", at: str = "gateway") -> Iterator["UserClient"]:
+    def client(self, user: str = "alice", at: str = "gateway") -> Iterator[UserClient]:
         """Log a user in."""
         with self.channel(at, self.client_files, PeerKind.CLIENT) as channel:
             yield UserClient(channel, user)

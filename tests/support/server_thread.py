@@ -4,13 +4,10 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from socketserver import BaseServer
-from typing import TypeVar
-
-_Server = TypeVar("_Server", bound=BaseServer)
 
 
 @contextmanager
-def in_thread(server: _Server) -> Iterator[_Server]:
+def in_thread[Server: BaseServer](server: Server) -> Iterator[Server]:
     """Serve until the block ends in any way, and then close the server.
 
     The thread must end before the socket is closed. It would otherwise poll that descriptor for ever, and keep

@@ -4,11 +4,9 @@ import os
 import shutil
 from collections.abc import Generator
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import pytest
-
-_Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -21,7 +19,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     return _forbid_skip((yield))
 
 
-def _forbid_skip(report: _Report) -> _Report:
+def _forbid_skip[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     """Turn a skip into a failure if REQUIRE_TOOLS is set. Sample data is exempt, because CI cannot install it."""
     if os.environ.get("REQUIRE_TOOLS") and report.skipped and isinstance(report.longrepr, tuple):
         _, _, reason = report.longrepr

@@ -57,7 +57,7 @@ class TypedCell(str):
     unit: str
     """The code or the symbol of the currency in which it is shown, if any."""
 
-    def __new__(cls, text: str, kind: str, number: Decimal | None = None, unit: str = "") -> "TypedCell":
+    def __new__(cls, text: str, kind: str, number: Decimal | None = None, unit: str = "") -> TypedCell:
         """Return a cell that otherwise acts as ``text``."""
         cell = super().__new__(cls, text)
         cell.kind, cell.number, cell.unit = kind, number, unit

@@ -7,30 +7,30 @@ Every RPC declares its access rule next to its definition. A server refuses to s
 rule.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.descriptor_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.internal.extension_dict
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import descriptor_pb2 as _descriptor_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf.internal import extension_dict as _extension_dict
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _PeerKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PeerKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PeerKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PeerKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PeerKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PEER_KIND_UNSPECIFIED: _PeerKind.ValueType  # 0
     PEER_KIND_CLIENT: _PeerKind.ValueType  # 1
     """A client program. The path in its certificate is `/client/NAME`."""
@@ -71,14 +71,14 @@ PEER_KIND_API: PeerKind.ValueType  # 6
 """The HTTP API, which calls the gateway on behalf of clients and reads events in order to send webhooks. The
 path in its certificate is `/api`.
 """
-Global___PeerKind: typing_extensions.TypeAlias = PeerKind
+Global___PeerKind: _TypeAlias = PeerKind  # noqa: Y015
 
 class _Role:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _RoleEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Role.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _RoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Role.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ROLE_UNSPECIFIED: _Role.ValueType  # 0
     ROLE_CUSTOMER: _Role.ValueType  # 1
     """A user who owns accounts, and sends and receives payments."""
@@ -99,14 +99,14 @@ ROLE_OPERATOR: Role.ValueType  # 2
 """A member of staff who administers users, accounts and settlement."""
 ROLE_AUDITOR: Role.ValueType  # 3
 """A member of staff who can read every user, account and payment, but cannot change them."""
-Global___Role: typing_extensions.TypeAlias = Role
+Global___Role: _TypeAlias = Role  # noqa: Y015
 
 class _Scope:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Scope.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Scope.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SCOPE_UNSPECIFIED: _Scope.ValueType  # 0
     SCOPE_READ: _Scope.ValueType  # 1
     """Allows reading balances, transactions, statements, events, payment requests and mandates."""
@@ -155,60 +155,60 @@ SCOPE_PAIRING: Scope.ValueType  # 8
 """Makes the key a pairing code, which can only call `ApiKeyService.PairTill`. Only a merchant can create such a
 key. It must have no other scope, and must expire within ten minutes.
 """
-Global___Scope: typing_extensions.TypeAlias = Scope
+Global___Scope: _TypeAlias = Scope  # noqa: Y015
 
-@typing.final
-class AccessRule(google.protobuf.message.Message):
+@_typing.final
+class AccessRule(_message.Message):
     """Declares who may call an RPC. The server rejects every caller that the rule does not allow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PEERS_FIELD_NUMBER: builtins.int
-    ROLES_FIELD_NUMBER: builtins.int
-    CONSOLE_FIELD_NUMBER: builtins.int
-    SCOPES_FIELD_NUMBER: builtins.int
-    APPROVAL_ROLES_FIELD_NUMBER: builtins.int
-    ONLY_THROUGH_API_FIELD_NUMBER: builtins.int
-    ONE_OPERATOR_SUFFICES_FIELD_NUMBER: builtins.int
-    BEFORE_REQUIRED_PASSKEY_FIELD_NUMBER: builtins.int
-    only_through_api: builtins.bool
+    PEERS_FIELD_NUMBER: _builtins.int
+    ROLES_FIELD_NUMBER: _builtins.int
+    CONSOLE_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    APPROVAL_ROLES_FIELD_NUMBER: _builtins.int
+    ONLY_THROUGH_API_FIELD_NUMBER: _builtins.int
+    ONE_OPERATOR_SUFFICES_FIELD_NUMBER: _builtins.int
+    BEFORE_REQUIRED_PASSKEY_FIELD_NUMBER: _builtins.int
+    only_through_api: _builtins.bool
     """If true, a caller that satisfies this rule must make the call through the HTTP API. Direct calls to the
     gateway are rejected.
     """
-    one_operator_suffices: builtins.bool
+    one_operator_suffices: _builtins.bool
     """If true, the RPC never needs approval by a second operator. By default, in a cluster that requires a second
     approver, an RPC needs approval if an operator's token may call it and an auditor's token may not. Set this
     option only if the RPC can neither move money nor grant access, and destroys nothing.
     """
-    before_required_passkey: builtins.bool
+    before_required_passkey: _builtins.bool
     """If true, an operator or an auditor may call the RPC even though the cluster requires staff to have a passkey
     and the caller has not added one yet. Set it only for RPCs that are needed to add a passkey.
     """
-    @property
-    def peers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
+    @_builtins.property
+    def peers(self) -> _containers.RepeatedScalarFieldContainer[Global___PeerKind.ValueType]:
         """The kinds of certificate that may call the RPC. The list may be empty only if `console` is set."""
 
-    @property
-    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
         """The user roles that may call the RPC. If the list is empty, the certificate alone is sufficient and the call
         needs no token.
         """
 
-    @property
+    @_builtins.property
     def console(self) -> Global___ConsoleRule:
         """A separate rule for the web console, whose certificate is `client/console`, or `client/customer-console`
         if it may act only for customers. If it is set, the console may also
         call the RPC, and this rule applies to it instead of `peers` and `roles`.
         """
 
-    @property
-    def scopes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Scope.ValueType]:
+    @_builtins.property
+    def scopes(self) -> _containers.RepeatedScalarFieldContainer[Global___Scope.ValueType]:
         """The scopes that allow an API key to call the RPC. A key needs any one of them. If the list is empty, no API
         key may call the RPC. A key is also accepted through the HTTP API from a caller who has no certificate.
         """
 
-    @property
-    def approval_roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
+    @_builtins.property
+    def approval_roles(self) -> _containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
         """The subset of `roles` that may also call the RPC with an approval token, which is the restricted token in
         `LoginResponse.approval_token`. If the list is empty, approval tokens are rejected. Set it only for RPCs that
         the page for approving payment requests needs.
@@ -217,29 +217,32 @@ class AccessRule(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        peers: collections.abc.Iterable[Global___PeerKind.ValueType] | None = ...,
-        roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
+        peers: _abc.Iterable[Global___PeerKind.ValueType] | None = ...,
+        roles: _abc.Iterable[Global___Role.ValueType] | None = ...,
         console: Global___ConsoleRule | None = ...,
-        scopes: collections.abc.Iterable[Global___Scope.ValueType] | None = ...,
-        approval_roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
-        only_through_api: builtins.bool = ...,
-        one_operator_suffices: builtins.bool = ...,
-        before_required_passkey: builtins.bool = ...,
+        scopes: _abc.Iterable[Global___Scope.ValueType] | None = ...,
+        approval_roles: _abc.Iterable[Global___Role.ValueType] | None = ...,
+        only_through_api: _builtins.bool = ...,
+        one_operator_suffices: _builtins.bool = ...,
+        before_required_passkey: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["console", b"console"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_roles", b"approval_roles", "before_required_passkey", b"before_required_passkey", "console", b"console", "one_operator_suffices", b"one_operator_suffices", "only_through_api", b"only_through_api", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["console", b"console"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_roles", b"approval_roles", "before_required_passkey", b"before_required_passkey", "console", b"console", "one_operator_suffices", b"one_operator_suffices", "only_through_api", b"only_through_api", "peers", b"peers", "roles", b"roles", "scopes", b"scopes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AccessRule: typing_extensions.TypeAlias = AccessRule
+Global___AccessRule: _TypeAlias = AccessRule  # noqa: Y015
 
-@typing.final
-class ConsoleRule(google.protobuf.message.Message):
+@_typing.final
+class ConsoleRule(_message.Message):
     """Declares the conditions under which the web console may call an RPC that is closed to other clients."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROLES_FIELD_NUMBER: builtins.int
-    @property
-    def roles(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
+    ROLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedScalarFieldContainer[Global___Role.ValueType]:
         """The user roles that may call the RPC through the console. The gateway records each such call in its audit log,
         together with the user's name. If the list is empty, the console's certificate alone is sufficient and the
         call needs no token.
@@ -248,15 +251,19 @@ class ConsoleRule(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        roles: collections.abc.Iterable[Global___Role.ValueType] | None = ...,
+        roles: _abc.Iterable[Global___Role.ValueType] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["roles", b"roles"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["roles", b"roles"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConsoleRule: typing_extensions.TypeAlias = ConsoleRule
+Global___ConsoleRule: _TypeAlias = ConsoleRule  # noqa: Y015
 
-ACCESS_FIELD_NUMBER: builtins.int
-SENSITIVE_FIELD_NUMBER: builtins.int
-access: google.protobuf.internal.extension_dict._ExtensionFieldDescriptor[google.protobuf.descriptor_pb2.MethodOptions, Global___AccessRule]
+ACCESS_FIELD_NUMBER: _builtins.int
+SENSITIVE_FIELD_NUMBER: _builtins.int
+access: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___AccessRule]
 """The rule that declares who may call this RPC. Every RPC must have one."""
-sensitive: google.protobuf.internal.extension_dict._ExtensionFieldDescriptor[google.protobuf.descriptor_pb2.FieldOptions, builtins.bool]
+sensitive: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.FieldOptions, _builtins.bool]
 """If true, the logs show `***` instead of this field's value."""

@@ -3,62 +3,62 @@
 isort:skip_file
 The API with which operators fund, freeze, close and list accounts, and reverse payments."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class ChangeAccountRequest(google.protobuf.message.Message):
+@_typing.final
+class ChangeAccountRequest(_message.Message):
     """The request message of `ChangeAccount`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the change: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry. A retry must also repeat every other field except
     `actor`. In a call with a session token, it must not be a version 8 UUID, which is reserved for batches.
     """
-    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    kind: _payment_pb2.TransactionKind.ValueType
     """The change to make. It must be `TRANSACTION_KIND_DEPOSIT`, `TRANSACTION_KIND_WITHDRAWAL`,
     `TRANSACTION_KIND_FREEZE`, `TRANSACTION_KIND_UNFREEZE` or `TRANSACTION_KIND_CLOSE`.
     """
-    account: builtins.str
+    account: _builtins.str
     """The account to change, written `user@BANK`. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to deposit or withdraw, in minor units (paise for INR). It must be greater than 0 for a deposit or
     a withdrawal, and must be 0 for a change of status.
     """
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the account, as an ISO 4217 code in either case. It is required even for a change of status."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    memo: builtins.str
+    memo: _builtins.str
     """The reason for the change: up to 140 characters on one line. Required. The account's owner can see the reason
     for a deposit or a withdrawal, but not for a change of status.
     """
-    is_cash: builtins.bool
+    is_cash: _builtins.bool
     """True if a deposit or a withdrawal is paid in cash, so that the reconciliation expects that cash in the office.
     A retry that adds this mark returns the first outcome, and does not add the mark.
     """
@@ -66,34 +66,38 @@ class ChangeAccountRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
-        account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        actor: builtins.str = ...,
-        memo: builtins.str = ...,
-        is_cash: builtins.bool = ...,
+        payment_id: _builtins.str = ...,
+        kind: _payment_pb2.TransactionKind.ValueType = ...,
+        account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        is_cash: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "currency", b"currency", "is_cash", b"is_cash", "kind", b"kind", "memo", b"memo", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "currency", b"currency", "is_cash", b"is_cash", "kind", b"kind", "memo", b"memo", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChangeAccountRequest: typing_extensions.TypeAlias = ChangeAccountRequest
+Global___ChangeAccountRequest: _TypeAlias = ChangeAccountRequest  # noqa: Y015
 
-@typing.final
-class ChangeAccountResponse(google.protobuf.message.Message):
+@_typing.final
+class ChangeAccountResponse(_message.Message):
     """The response message of `ChangeAccount`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The transaction that records the change. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was
         recorded durably before this response was sent.
         """
@@ -101,38 +105,41 @@ class ChangeAccountResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        replayed: builtins.bool = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChangeAccountResponse: typing_extensions.TypeAlias = ChangeAccountResponse
+Global___ChangeAccountResponse: _TypeAlias = ChangeAccountResponse  # noqa: Y015
 
-@typing.final
-class VoidAuthorizationRequest(google.protobuf.message.Message):
+@_typing.final
+class VoidAuthorizationRequest(_message.Message):
     """The request message of `VoidAuthorization`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    ORIGINAL_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the void itself, not of the authorization: a UUID in lower case with hyphens. Required.
     Generate and store it before the first attempt, and send the same value with every retry.
     """
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who voids the authorization. Required."""
-    memo: builtins.str
+    memo: _builtins.str
     """The reason for voiding the authorization: up to 140 characters on one line. Required."""
-    original_id: builtins.str
+    original_id: _builtins.str
     """The transaction ID of the authorization, or of the payment request that it paid. Required. A bare payment ID
     is also accepted if it matches only one such transaction.
     """
-    original_payer: builtins.str
+    original_payer: _builtins.str
     """The user name of the authorization's payer. Optional. If it is set, only an authorization from this payer
     matches.
     """
@@ -140,31 +147,35 @@ class VoidAuthorizationRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        memo: builtins.str = ...,
-        original_id: builtins.str = ...,
-        original_payer: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        original_id: _builtins.str = ...,
+        original_payer: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "memo", b"memo", "original_id", b"original_id", "original_payer", b"original_payer", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VoidAuthorizationRequest: typing_extensions.TypeAlias = VoidAuthorizationRequest
+Global___VoidAuthorizationRequest: _TypeAlias = VoidAuthorizationRequest  # noqa: Y015
 
-@typing.final
-class VoidAuthorizationResponse(google.protobuf.message.Message):
+@_typing.final
+class VoidAuthorizationResponse(_message.Message):
     """The response message of `VoidAuthorization`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The void. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this
         response was sent.
         """
@@ -172,73 +183,80 @@ class VoidAuthorizationResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        replayed: builtins.bool = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VoidAuthorizationResponse: typing_extensions.TypeAlias = VoidAuthorizationResponse
+Global___VoidAuthorizationResponse: _TypeAlias = VoidAuthorizationResponse  # noqa: Y015
 
-@typing.final
-class ReversePaymentRequest(google.protobuf.message.Message):
+@_typing.final
+class ReversePaymentRequest(_message.Message):
     """The request message of `ReversePayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    ORIGINAL_ID_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the refund, not of the payment: a UUID in lower case with hyphens. Required. Send the
     same value with every retry, and a new value to try again after a decline. In a call with a session token, it
     must not be a version 8 UUID.
     """
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who reverses the payment. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
-    memo: builtins.str
+    memo: _builtins.str
     """The reason for the reversal: up to 140 characters on one line. Required."""
-    original_id: builtins.str
+    original_id: _builtins.str
     """The transaction ID of the payment or capture, or of its payment request or authorization. Required. A bare
     payment ID is also accepted if it matches only one such transaction.
     """
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to return, in minor units (paise for INR). The default is everything that has not been refunded."""
     def _unary_response(self) -> ReversePaymentResponse: ...
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        memo: builtins.str = ...,
-        original_id: builtins.str = ...,
-        amount_minor: builtins.int | None = ...,
+        payment_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        original_id: _builtins.str = ...,
+        amount_minor: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "actor", b"actor", "amount_minor", b"amount_minor", "memo", b"memo", "original_id", b"original_id", "payment_id", b"payment_id"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "actor", b"actor", "amount_minor", b"amount_minor", "memo", b"memo", "original_id", b"original_id", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount_minor: _TypeAlias = _typing.Literal["amount_minor"]  # noqa: Y015
+    _WhichOneofArgType__amount_minor: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount_minor) -> _WhichOneofReturnType__amount_minor | None: ...
 
-Global___ReversePaymentRequest: typing_extensions.TypeAlias = ReversePaymentRequest
+Global___ReversePaymentRequest: _TypeAlias = ReversePaymentRequest  # noqa: Y015
 
-@typing.final
-class ReversePaymentResponse(google.protobuf.message.Message):
+@_typing.final
+class ReversePaymentResponse(_message.Message):
     """The response message of `ReversePayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    EXPLANATION_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome."""
-    explanation: builtins.str
+    explanation: _builtins.str
     """For a decline, a human-readable explanation, such as how much the payee has available now."""
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The refund. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this
         response was sent.
         """
@@ -246,84 +264,95 @@ class ReversePaymentResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        replayed: builtins.bool = ...,
-        explanation: builtins.str = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        replayed: _builtins.bool = ...,
+        explanation: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["explanation", b"explanation", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReversePaymentResponse: typing_extensions.TypeAlias = ReversePaymentResponse
+Global___ReversePaymentResponse: _TypeAlias = ReversePaymentResponse  # noqa: Y015
 
-@typing.final
-class ListAccountsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListAccountsRequest(_message.Message):
     """The request message of `ListAccounts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """If set, only accounts at this bank are returned."""
-    user: builtins.str
+    user: _builtins.str
     """If set, only this user's accounts are returned. Unless `bank` is also set, the gateway queries only the banks
     at which the user has a registered account.
     """
-    status: interbank.v1.payment_pb2.AccountStatus.ValueType
+    status: _payment_pb2.AccountStatus.ValueType
     """If set, only accounts with this status are returned."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """The number of accounts to examine at a time, before the `status` filter is applied. The default and the
     maximum are both 1,000. It is ignored if `user` is set.
     """
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     def _unary_response(self) -> ListAccountsResponse: ...
     def _paged_response(self) -> ListAccountsResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        user: builtins.str = ...,
-        status: interbank.v1.payment_pb2.AccountStatus.ValueType = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        bank: _builtins.str = ...,
+        user: _builtins.str = ...,
+        status: _payment_pb2.AccountStatus.ValueType = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "page_size", b"page_size", "page_token", b"page_token", "status", b"status", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "page_size", b"page_size", "page_token", b"page_token", "status", b"status", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListAccountsRequest: typing_extensions.TypeAlias = ListAccountsRequest
+Global___ListAccountsRequest: _TypeAlias = ListAccountsRequest  # noqa: Y015
 
-@typing.final
-class ListAccountsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListAccountsResponse(_message.Message):
     """The response message of `ListAccounts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.Balance]:
         """The matching accounts on this page. With a `status` filter, the call keeps searching until it finds at least
         one account. It returns an empty page with a `next_page_token` only if it has searched for half of its
         deadline, or for 30 seconds.
         """
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that were skipped on this page because they are unavailable."""
 
     def __init__(
         self,
         *,
-        accounts: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
-        next_page_token: builtins.str = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        accounts: _abc.Iterable[_payment_pb2.Balance] | None = ...,
+        next_page_token: _builtins.str = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListAccountsResponse: typing_extensions.TypeAlias = ListAccountsResponse
+Global___ListAccountsResponse: _TypeAlias = ListAccountsResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import account_pb2 as interbank_dot_v1_dot_account__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/account_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/account_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class AccountServiceStub(object):
+class AccountServiceStub:
     """Lets operators manage customers' accounts. The gateway serves it.
 
     Each change to an account is a transaction, with the same outcomes, errors and retry rules as
@@ -61,7 +61,7 @@ class AccountServiceStub(object):
                 _registered_method=True)
 
 
-class AccountServiceServicer(object):
+class AccountServiceServicer:
     """Lets operators manage customers' accounts. The gateway serves it.
 
     Each change to an account is a transaction, with the same outcomes, errors and retry rules as
@@ -156,7 +156,7 @@ def add_AccountServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AccountService(object):
+class AccountService:
     """Lets operators manage customers' accounts. The gateway serves it.
 
     Each change to an account is a transaction, with the same outcomes, errors and retry rules as

@@ -3,93 +3,30 @@
 isort:skip_file
 The API with which operators fund, freeze, close and list accounts, and reverse payments."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.account_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import account_pb2 as _account_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_AccountServiceChangeAccountType = typing_extensions.TypeVar(
-    '_AccountServiceChangeAccountType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ChangeAccountRequest,
-        interbank.v1.account_pb2.ChangeAccountResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ChangeAccountRequest,
-        interbank.v1.account_pb2.ChangeAccountResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ChangeAccountRequest,
-        interbank.v1.account_pb2.ChangeAccountResponse,
-    ],
-)
 
-_AccountServiceVoidAuthorizationType = typing_extensions.TypeVar(
-    '_AccountServiceVoidAuthorizationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.VoidAuthorizationRequest,
-        interbank.v1.account_pb2.VoidAuthorizationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.VoidAuthorizationRequest,
-        interbank.v1.account_pb2.VoidAuthorizationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.VoidAuthorizationRequest,
-        interbank.v1.account_pb2.VoidAuthorizationResponse,
-    ],
-)
-
-_AccountServiceReversePaymentType = typing_extensions.TypeVar(
-    '_AccountServiceReversePaymentType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ReversePaymentRequest,
-        interbank.v1.account_pb2.ReversePaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ReversePaymentRequest,
-        interbank.v1.account_pb2.ReversePaymentResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ReversePaymentRequest,
-        interbank.v1.account_pb2.ReversePaymentResponse,
-    ],
-)
-
-_AccountServiceListAccountsType = typing_extensions.TypeVar(
-    '_AccountServiceListAccountsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ListAccountsRequest,
-        interbank.v1.account_pb2.ListAccountsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ListAccountsRequest,
-        interbank.v1.account_pb2.ListAccountsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ListAccountsRequest,
-        interbank.v1.account_pb2.ListAccountsResponse,
-    ],
-)
-
-class AccountServiceStub(typing.Generic[_AccountServiceChangeAccountType, _AccountServiceVoidAuthorizationType, _AccountServiceReversePaymentType, _AccountServiceListAccountsType]):
+class AccountServiceStub:
     """Lets operators manage customers' accounts. The gateway serves it.
 
     Each change to an account is a transaction, with the same outcomes, errors and retry rules as
@@ -97,47 +34,11 @@ class AccountServiceStub(typing.Generic[_AccountServiceChangeAccountType, _Accou
     different changes.
     """
 
-    @typing.overload
-    def __init__(self: AccountServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.ChangeAccountRequest,
-            interbank.v1.account_pb2.ChangeAccountResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.VoidAuthorizationRequest,
-            interbank.v1.account_pb2.VoidAuthorizationResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.ReversePaymentRequest,
-            interbank.v1.account_pb2.ReversePaymentResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.ListAccountsRequest,
-            interbank.v1.account_pb2.ListAccountsResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: AccountServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.ChangeAccountRequest,
-            interbank.v1.account_pb2.ChangeAccountResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.VoidAuthorizationRequest,
-            interbank.v1.account_pb2.VoidAuthorizationResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.ReversePaymentRequest,
-            interbank.v1.account_pb2.ReversePaymentResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.account_pb2.ListAccountsRequest,
-            interbank.v1.account_pb2.ListAccountsResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ChangeAccount: _AccountServiceChangeAccountType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> AccountServiceAsyncStub: ...
+    ChangeAccount: _grpc.UnaryUnaryMultiCallable[_account_pb2.ChangeAccountRequest, _account_pb2.ChangeAccountResponse]
     """Deposits money into an account, withdraws money from it, or freezes, unfreezes or closes it.
 
     Errors:
@@ -148,8 +49,7 @@ class AccountServiceStub(typing.Generic[_AccountServiceChangeAccountType, _Accou
       for a second operator (see `ProposalService`).
     - `UNAVAILABLE`: the bank is unavailable. Retry with the same `payment_id`.
     """
-
-    VoidAuthorization: _AccountServiceVoidAuthorizationType
+    VoidAuthorization: _grpc.UnaryUnaryMultiCallable[_account_pb2.VoidAuthorizationRequest, _account_pb2.VoidAuthorizationResponse]
     """Voids an authorization of any user and releases the whole reserved amount, without involving the payee.
 
     Errors:
@@ -157,8 +57,7 @@ class AccountServiceStub(typing.Generic[_AccountServiceChangeAccountType, _Accou
     - `NOT_FOUND`: the authorization does not exist.
     - `INVALID_ARGUMENT`: a field is invalid, or `original_id` matches several transactions.
     """
-
-    ReversePayment: _AccountServiceReversePaymentType
+    ReversePayment: _grpc.UnaryUnaryMultiCallable[_account_pb2.ReversePaymentRequest, _account_pb2.ReversePaymentResponse]
     """Refunds a payment of any user on behalf of its payee. This refund and the payee's own refunds together cannot
     exceed the amount that was paid. Both parties see the `actor` and the `memo` if the refund commits.
 
@@ -170,8 +69,7 @@ class AccountServiceStub(typing.Generic[_AccountServiceChangeAccountType, _Accou
       a second operator (see `ProposalService`), or it cannot be proposed because too little is left to refund.
     - `UNAVAILABLE`: a bank is unavailable. Retry with the same `payment_id`.
     """
-
-    ListAccounts: _AccountServiceListAccountsType
+    ListAccounts: _grpc.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]
     """Returns a page of accounts with their balances, ordered by bank and then by user. Each page is read
     separately, so the pages do not form a consistent snapshot.
 
@@ -181,26 +79,8 @@ class AccountServiceStub(typing.Generic[_AccountServiceChangeAccountType, _Accou
     - `INVALID_ARGUMENT`: a filter or the page token is invalid.
     """
 
-AccountServiceAsyncStub: typing_extensions.TypeAlias = AccountServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ChangeAccountRequest,
-        interbank.v1.account_pb2.ChangeAccountResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.VoidAuthorizationRequest,
-        interbank.v1.account_pb2.VoidAuthorizationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ReversePaymentRequest,
-        interbank.v1.account_pb2.ReversePaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.account_pb2.ListAccountsRequest,
-        interbank.v1.account_pb2.ListAccountsResponse,
-    ],
-]
-
-class AccountServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class AccountServiceAsyncStub(AccountServiceStub):
     """Lets operators manage customers' accounts. The gateway serves it.
 
     Each change to an account is a transaction, with the same outcomes, errors and retry rules as
@@ -208,12 +88,62 @@ class AccountServiceServicer(metaclass=abc.ABCMeta):
     different changes.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ChangeAccount: _aio.UnaryUnaryMultiCallable[_account_pb2.ChangeAccountRequest, _account_pb2.ChangeAccountResponse]  # type: ignore[assignment]
+    """Deposits money into an account, withdraws money from it, or freezes, unfreezes or closes it.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: the account's bank does not exist.
+    - `FAILED_PRECONDITION`: the `payment_id` was already used for a different change, or the change is waiting
+      for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: the bank is unavailable. Retry with the same `payment_id`.
+    """
+    VoidAuthorization: _aio.UnaryUnaryMultiCallable[_account_pb2.VoidAuthorizationRequest, _account_pb2.VoidAuthorizationResponse]  # type: ignore[assignment]
+    """Voids an authorization of any user and releases the whole reserved amount, without involving the payee.
+
+    Errors:
+
+    - `NOT_FOUND`: the authorization does not exist.
+    - `INVALID_ARGUMENT`: a field is invalid, or `original_id` matches several transactions.
+    """
+    ReversePayment: _aio.UnaryUnaryMultiCallable[_account_pb2.ReversePaymentRequest, _account_pb2.ReversePaymentResponse]  # type: ignore[assignment]
+    """Refunds a payment of any user on behalf of its payee. This refund and the payee's own refunds together cannot
+    exceed the amount that was paid. Both parties see the `actor` and the `memo` if the refund commits.
+
+    Errors:
+
+    - `NOT_FOUND`: there is no such committed transaction.
+    - `INVALID_ARGUMENT`: a field is invalid, or `original_id` does not identify exactly one payment or capture.
+    - `FAILED_PRECONDITION`: the `payment_id` was already used for a different change, the reversal is waiting for
+      a second operator (see `ProposalService`), or it cannot be proposed because too little is left to refund.
+    - `UNAVAILABLE`: a bank is unavailable. Retry with the same `payment_id`.
+    """
+    ListAccounts: _aio.UnaryUnaryMultiCallable[_account_pb2.ListAccountsRequest, _account_pb2.ListAccountsResponse]  # type: ignore[assignment]
+    """Returns a page of accounts with their balances, ordered by bank and then by user. Each page is read
+    separately, so the pages do not form a consistent snapshot.
+
+    Errors:
+
+    - `NOT_FOUND`: the specified bank does not exist.
+    - `INVALID_ARGUMENT`: a filter or the page token is invalid.
+    """
+
+class AccountServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators manage customers' accounts. The gateway serves it.
+
+    Each change to an account is a transaction, with the same outcomes, errors and retry rules as
+    `PaymentService.Pay`. All operators share one set of payment IDs, so two operators cannot use the same ID for
+    different changes.
+    """
+
+    @_abc_1.abstractmethod
     def ChangeAccount(
         self,
-        request: interbank.v1.account_pb2.ChangeAccountRequest,
+        request: _account_pb2.ChangeAccountRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.account_pb2.ChangeAccountResponse, collections.abc.Awaitable[interbank.v1.account_pb2.ChangeAccountResponse]]:
+    ) -> _typing.Union[_account_pb2.ChangeAccountResponse, _abc.Awaitable[_account_pb2.ChangeAccountResponse]]:
         """Deposits money into an account, withdraws money from it, or freezes, unfreezes or closes it.
 
         Errors:
@@ -225,12 +155,12 @@ class AccountServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable. Retry with the same `payment_id`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def VoidAuthorization(
         self,
-        request: interbank.v1.account_pb2.VoidAuthorizationRequest,
+        request: _account_pb2.VoidAuthorizationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.account_pb2.VoidAuthorizationResponse, collections.abc.Awaitable[interbank.v1.account_pb2.VoidAuthorizationResponse]]:
+    ) -> _typing.Union[_account_pb2.VoidAuthorizationResponse, _abc.Awaitable[_account_pb2.VoidAuthorizationResponse]]:
         """Voids an authorization of any user and releases the whole reserved amount, without involving the payee.
 
         Errors:
@@ -239,12 +169,12 @@ class AccountServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a field is invalid, or `original_id` matches several transactions.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReversePayment(
         self,
-        request: interbank.v1.account_pb2.ReversePaymentRequest,
+        request: _account_pb2.ReversePaymentRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.account_pb2.ReversePaymentResponse, collections.abc.Awaitable[interbank.v1.account_pb2.ReversePaymentResponse]]:
+    ) -> _typing.Union[_account_pb2.ReversePaymentResponse, _abc.Awaitable[_account_pb2.ReversePaymentResponse]]:
         """Refunds a payment of any user on behalf of its payee. This refund and the payee's own refunds together cannot
         exceed the amount that was paid. Both parties see the `actor` and the `memo` if the refund commits.
 
@@ -257,12 +187,12 @@ class AccountServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable. Retry with the same `payment_id`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListAccounts(
         self,
-        request: interbank.v1.account_pb2.ListAccountsRequest,
+        request: _account_pb2.ListAccountsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.account_pb2.ListAccountsResponse, collections.abc.Awaitable[interbank.v1.account_pb2.ListAccountsResponse]]:
+    ) -> _typing.Union[_account_pb2.ListAccountsResponse, _abc.Awaitable[_account_pb2.ListAccountsResponse]]:
         """Returns a page of accounts with their balances, ordered by bank and then by user. Each page is read
         separately, so the pages do not form a consistent snapshot.
 
@@ -272,4 +202,4 @@ class AccountServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a filter or the page token is invalid.
         """
 
-def add_AccountServiceServicer_to_server(servicer: AccountServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_AccountServiceServicer_to_server(servicer: AccountServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,108 +3,120 @@
 isort:skip_file
 The API with which a user follows an activation link, and chooses a password or a passkey."""
 
-import builtins
-import google.protobuf.descriptor
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.access_pb2
-import interbank.v1.payment_pb2
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from interbank.v1 import access_pb2 as _access_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class RequestLinkRequest(google.protobuf.message.Message):
+@_typing.final
+class RequestLinkRequest(_message.Message):
     """The request message of `RequestLink`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ADDRESS_OR_NAME_FIELD_NUMBER: builtins.int
-    LANGUAGE_FIELD_NUMBER: builtins.int
-    address_or_name: builtins.str
+    ADDRESS_OR_NAME_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
+    address_or_name: _builtins.str
     """The member's email address or user name. Case is ignored."""
-    language: builtins.str
+    language: _builtins.str
     """The language of the page, as a tag such as `de`, in which the mail is written. Optional."""
     def _unary_response(self) -> RequestLinkResponse: ...
     def __init__(
         self,
         *,
-        address_or_name: builtins.str = ...,
-        language: builtins.str = ...,
+        address_or_name: _builtins.str = ...,
+        language: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address_or_name", b"address_or_name", "language", b"language"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address_or_name", b"address_or_name", "language", b"language"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RequestLinkRequest: typing_extensions.TypeAlias = RequestLinkRequest
+Global___RequestLinkRequest: _TypeAlias = RequestLinkRequest  # noqa: Y015
 
-@typing.final
-class RequestLinkResponse(google.protobuf.message.Message):
+@_typing.final
+class RequestLinkResponse(_message.Message):
     """The response message of `RequestLink`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RequestLinkResponse: typing_extensions.TypeAlias = RequestLinkResponse
+Global___RequestLinkResponse: _TypeAlias = RequestLinkResponse  # noqa: Y015
 
-@typing.final
-class ActivationLink(google.protobuf.message.Message):
+@_typing.final
+class ActivationLink(_message.Message):
     """The secrets of a new activation link. The gateway stores only a hash of them, and cannot return them again."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    CODE_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    IS_MAILED_FIELD_NUMBER: builtins.int
-    token: builtins.str
+    TOKEN_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    IS_MAILED_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
     """The secret part of the link's URL."""
-    code: builtins.str
+    code: _builtins.str
     """The activation code that the user must enter, such as `7KQ2M-X9D4T`. It is empty unless a second operator
     approved the link.
     """
-    is_mailed: builtins.bool
+    is_mailed: _builtins.bool
     """True if the gateway mails the link to the user, as it does for an ordinary member with an email address if the
     cluster has a mail server. There is then no token and no code.
     """
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the link expires."""
 
     def __init__(
         self,
         *,
-        token: builtins.str = ...,
-        code: builtins.str = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        is_mailed: builtins.bool = ...,
+        token: _builtins.str = ...,
+        code: _builtins.str = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        is_mailed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "expires_at", b"expires_at", "is_mailed", b"is_mailed", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "expires_at", b"expires_at", "is_mailed", b"is_mailed", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ActivationLink: typing_extensions.TypeAlias = ActivationLink
+Global___ActivationLink: _TypeAlias = ActivationLink  # noqa: Y015
 
-@typing.final
-class CheckActivationRequest(google.protobuf.message.Message):
+@_typing.final
+class CheckActivationRequest(_message.Message):
     """The request message of `CheckActivation`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    CODE_FIELD_NUMBER: builtins.int
-    ORIGIN_FIELD_NUMBER: builtins.int
-    token: builtins.str
+    TOKEN_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
     """The token from the activation link. Required."""
-    code: builtins.str
+    code: _builtins.str
     """The activation code, if the link needs one. Case, spaces and hyphens are ignored."""
-    origin: builtins.str
+    origin: _builtins.str
     """The origin of the web page, such as `https://pay.example.org`. Set it to receive `passkey_options`. The call
     fails with `FAILED_PRECONDITION` if passkeys do not work at this origin.
     """
@@ -112,142 +124,157 @@ class CheckActivationRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        token: builtins.str = ...,
-        code: builtins.str = ...,
-        origin: builtins.str = ...,
+        token: _builtins.str = ...,
+        code: _builtins.str = ...,
+        origin: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "origin", b"origin", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "origin", b"origin", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckActivationRequest: typing_extensions.TypeAlias = CheckActivationRequest
+Global___CheckActivationRequest: _TypeAlias = CheckActivationRequest  # noqa: Y015
 
-@typing.final
-class CheckActivationResponse(google.protobuf.message.Message):
+@_typing.final
+class CheckActivationResponse(_message.Message):
     """The response message of `CheckActivation`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    REQUIRES_PASSKEY_FIELD_NUMBER: builtins.int
-    PASSKEY_OPTIONS_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    HAS_PROVIDER_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    IS_RESET_FIELD_NUMBER: builtins.int
-    HOLDS_PAYOUTS_FIELD_NUMBER: builtins.int
-    VOIDS_PAYOUT_REQUEST_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    REQUIRES_PASSKEY_FIELD_NUMBER: _builtins.int
+    PASSKEY_OPTIONS_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    HAS_PROVIDER_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    IS_RESET_FIELD_NUMBER: _builtins.int
+    HOLDS_PAYOUTS_FIELD_NUMBER: _builtins.int
+    VOIDS_PAYOUT_REQUEST_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the user whose credentials the link sets."""
-    requires_passkey: builtins.bool
+    requires_passkey: _builtins.bool
     """True if the user cannot choose a password. This applies to users who log in through an OpenID Connect
     provider, and to operators and auditors if the cluster requires passkeys for staff.
     """
-    passkey_options: builtins.str
+    passkey_options: _builtins.str
     """The options to pass to the browser's WebAuthn API, as a `PublicKeyCredentialCreationOptionsJSON`. It is empty
     if the request has no `origin`.
     """
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The role of the user."""
-    has_provider: builtins.bool
+    has_provider: _builtins.bool
     """True if the user logs in through an OpenID Connect provider. The user's passkey then confirms payments and
     changes, but cannot log in.
     """
-    display_name: builtins.str
+    display_name: _builtins.str
     """The user's display name, or else the user's merchant name. It is empty if the user has neither."""
-    is_reset: builtins.bool
+    is_reset: _builtins.bool
     """True if the user has, or has had, a way to log in, so that using the link may revoke something."""
-    holds_payouts: builtins.bool
+    holds_payouts: _builtins.bool
     """True if using the link holds the user's payouts for seven days, because it was mailed."""
-    voids_payout_request: builtins.bool
+    voids_payout_request: _builtins.bool
     """True if using the link cancels the user's open payout request, so that she must ask again."""
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        requires_passkey: builtins.bool = ...,
-        passkey_options: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        has_provider: builtins.bool = ...,
-        display_name: builtins.str = ...,
-        is_reset: builtins.bool = ...,
-        holds_payouts: builtins.bool = ...,
-        voids_payout_request: builtins.bool = ...,
+        user: _builtins.str = ...,
+        requires_passkey: _builtins.bool = ...,
+        passkey_options: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        has_provider: _builtins.bool = ...,
+        display_name: _builtins.str = ...,
+        is_reset: _builtins.bool = ...,
+        holds_payouts: _builtins.bool = ...,
+        voids_payout_request: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "holds_payouts", b"holds_payouts", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user", "voids_payout_request", b"voids_payout_request"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["display_name", b"display_name", "has_provider", b"has_provider", "holds_payouts", b"holds_payouts", "is_reset", b"is_reset", "passkey_options", b"passkey_options", "requires_passkey", b"requires_passkey", "role", b"role", "user", b"user", "voids_payout_request", b"voids_payout_request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckActivationResponse: typing_extensions.TypeAlias = CheckActivationResponse
+Global___CheckActivationResponse: _TypeAlias = CheckActivationResponse  # noqa: Y015
 
-@typing.final
-class ActivateRequest(google.protobuf.message.Message):
+@_typing.final
+class ActivateRequest(_message.Message):
     """The request message of `Activate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    CODE_FIELD_NUMBER: builtins.int
-    NEW_PASSWORD_FIELD_NUMBER: builtins.int
-    CREDENTIAL_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    START_SESSION_FIELD_NUMBER: builtins.int
-    LANGUAGE_FIELD_NUMBER: builtins.int
-    token: builtins.str
+    TOKEN_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    NEW_PASSWORD_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    START_SESSION_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
     """The token from the activation link. Required."""
-    code: builtins.str
+    code: _builtins.str
     """The activation code, if the link needs one. Case, spaces and hyphens are ignored."""
-    new_password: builtins.str
+    new_password: _builtins.str
     """The password that the user has chosen. Set either this field or `credential`."""
-    credential: builtins.str
+    credential: _builtins.str
     """The new passkey from the browser, as a WebAuthn `RegistrationResponseJSON`. Set either this field or
     `new_password`.
     """
-    name: builtins.str
+    name: _builtins.str
     """The name by which the user recognizes the passkey: up to 64 characters. The default is `Passkey`."""
-    start_session: builtins.bool
+    start_session: _builtins.bool
     """If true, the call also logs a customer in. It never logs in a member of staff, or a user who logs in through
     an OpenID Connect provider.
     """
-    language: builtins.str
+    language: _builtins.str
     """The language of the page, as a tag such as `de`, in which the user's later mails are written. Optional."""
     def _unary_response(self) -> ActivateResponse: ...
     def __init__(
         self,
         *,
-        token: builtins.str = ...,
-        code: builtins.str = ...,
-        new_password: builtins.str = ...,
-        credential: builtins.str = ...,
-        name: builtins.str = ...,
-        start_session: builtins.bool = ...,
-        language: builtins.str = ...,
+        token: _builtins.str = ...,
+        code: _builtins.str = ...,
+        new_password: _builtins.str = ...,
+        credential: _builtins.str = ...,
+        name: _builtins.str = ...,
+        start_session: _builtins.bool = ...,
+        language: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "credential", b"credential", "language", b"language", "name", b"name", "new_password", b"new_password", "start_session", b"start_session", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "credential", b"credential", "language", b"language", "name", b"name", "new_password", b"new_password", "start_session", b"start_session", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ActivateRequest: typing_extensions.TypeAlias = ActivateRequest
+Global___ActivateRequest: _TypeAlias = ActivateRequest  # noqa: Y015
 
-@typing.final
-class ActivateResponse(google.protobuf.message.Message):
+@_typing.final
+class ActivateResponse(_message.Message):
     """The response message of `Activate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    LOGIN_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name with which the user can now log in."""
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The role of the user."""
-    @property
-    def login(self) -> interbank.v1.payment_pb2.LoginResponse:
+    @_builtins.property
+    def login(self) -> _payment_pb2.LoginResponse:
         """The session that `start_session` requested. If it is not set, the user must log in as usual."""
 
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        login: interbank.v1.payment_pb2.LoginResponse | None = ...,
+        user: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        login: _payment_pb2.LoginResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["login", b"login"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["login", b"login", "role", b"role", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "role", b"role", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ActivateResponse: typing_extensions.TypeAlias = ActivateResponse
+Global___ActivateResponse: _TypeAlias = ActivateResponse  # noqa: Y015

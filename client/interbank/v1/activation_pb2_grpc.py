@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import activation_pb2 as interbank_dot_v1_dot_activation__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/activation_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/activation_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ActivationServiceStub(object):
+class ActivationServiceStub:
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
@@ -57,7 +57,7 @@ class ActivationServiceStub(object):
                 _registered_method=True)
 
 
-class ActivationServiceServicer(object):
+class ActivationServiceServicer:
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
@@ -126,7 +126,7 @@ def add_ActivationServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ActivationService(object):
+class ActivationService:
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 

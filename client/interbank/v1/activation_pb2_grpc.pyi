@@ -3,77 +3,30 @@
 isort:skip_file
 The API with which a user follows an activation link, and chooses a password or a passkey."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.activation_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import activation_pb2 as _activation_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ActivationServiceCheckActivationType = typing_extensions.TypeVar(
-    '_ActivationServiceCheckActivationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.CheckActivationRequest,
-        interbank.v1.activation_pb2.CheckActivationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.CheckActivationRequest,
-        interbank.v1.activation_pb2.CheckActivationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.CheckActivationRequest,
-        interbank.v1.activation_pb2.CheckActivationResponse,
-    ],
-)
 
-_ActivationServiceActivateType = typing_extensions.TypeVar(
-    '_ActivationServiceActivateType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.ActivateRequest,
-        interbank.v1.activation_pb2.ActivateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.ActivateRequest,
-        interbank.v1.activation_pb2.ActivateResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.ActivateRequest,
-        interbank.v1.activation_pb2.ActivateResponse,
-    ],
-)
-
-_ActivationServiceRequestLinkType = typing_extensions.TypeVar(
-    '_ActivationServiceRequestLinkType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.RequestLinkRequest,
-        interbank.v1.activation_pb2.RequestLinkResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.RequestLinkRequest,
-        interbank.v1.activation_pb2.RequestLinkResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.RequestLinkRequest,
-        interbank.v1.activation_pb2.RequestLinkResponse,
-    ],
-)
-
-class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType, _ActivationServiceActivateType, _ActivationServiceRequestLinkType]):
+class ActivationServiceStub:
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
@@ -82,42 +35,13 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
     `RESOURCE_EXHAUSTED`.
     """
 
-    @typing.overload
-    def __init__(self: ActivationServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.activation_pb2.CheckActivationRequest,
-            interbank.v1.activation_pb2.CheckActivationResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.activation_pb2.ActivateRequest,
-            interbank.v1.activation_pb2.ActivateResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.activation_pb2.RequestLinkRequest,
-            interbank.v1.activation_pb2.RequestLinkResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ActivationServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.activation_pb2.CheckActivationRequest,
-            interbank.v1.activation_pb2.CheckActivationResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.activation_pb2.ActivateRequest,
-            interbank.v1.activation_pb2.ActivateResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.activation_pb2.RequestLinkRequest,
-            interbank.v1.activation_pb2.RequestLinkResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    CheckActivation: _ActivationServiceCheckActivationType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ActivationServiceAsyncStub: ...
+    CheckActivation: _grpc.UnaryUnaryMultiCallable[_activation_pb2.CheckActivationRequest, _activation_pb2.CheckActivationResponse]
     """Verifies a link and its code without using them up, and reports which credentials the user may choose."""
-
-    Activate: _ActivationServiceActivateType
+    Activate: _grpc.UnaryUnaryMultiCallable[_activation_pb2.ActivateRequest, _activation_pb2.ActivateResponse]
     """Uses up a link, and replaces the user's password and passkeys with one new credential. The call revokes the
     user's sessions and API keys, and suspends the user's webhook endpoints.
     It also revokes the mandates that the user has granted, unless the link was created with `keep_mandates`.
@@ -128,8 +52,7 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
     - `FAILED_PRECONDITION`: the user must choose a passkey instead of a password.
     - `PERMISSION_DENIED`: the passkey could not be verified.
     """
-
-    RequestLink: _ActivationServiceRequestLinkType
+    RequestLink: _grpc.UnaryUnaryMultiCallable[_activation_pb2.RequestLinkRequest, _activation_pb2.RequestLinkResponse]
     """Asks the gateway to mail a link, which lasts an hour, to the address on record of an ordinary member. The
     response is the same whether or not such a member exists. The call voids no other link, and the member's
     credentials remain valid until the link is used.
@@ -138,22 +61,8 @@ class ActivationServiceStub(typing.Generic[_ActivationServiceCheckActivationType
     many requests from one source, or from all sources together.
     """
 
-ActivationServiceAsyncStub: typing_extensions.TypeAlias = ActivationServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.CheckActivationRequest,
-        interbank.v1.activation_pb2.CheckActivationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.ActivateRequest,
-        interbank.v1.activation_pb2.ActivateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.activation_pb2.RequestLinkRequest,
-        interbank.v1.activation_pb2.RequestLinkResponse,
-    ],
-]
-
-class ActivationServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ActivationServiceAsyncStub(ActivationServiceStub):
     """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
     session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
 
@@ -162,20 +71,52 @@ class ActivationServiceServicer(metaclass=abc.ABCMeta):
     `RESOURCE_EXHAUSTED`.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    CheckActivation: _aio.UnaryUnaryMultiCallable[_activation_pb2.CheckActivationRequest, _activation_pb2.CheckActivationResponse]  # type: ignore[assignment]
+    """Verifies a link and its code without using them up, and reports which credentials the user may choose."""
+    Activate: _aio.UnaryUnaryMultiCallable[_activation_pb2.ActivateRequest, _activation_pb2.ActivateResponse]  # type: ignore[assignment]
+    """Uses up a link, and replaces the user's password and passkeys with one new credential. The call revokes the
+    user's sessions and API keys, and suspends the user's webhook endpoints.
+    It also revokes the mandates that the user has granted, unless the link was created with `keep_mandates`.
+
+    The link remains valid after these errors:
+
+    - `INVALID_ARGUMENT`: the password is too weak, or another field is invalid.
+    - `FAILED_PRECONDITION`: the user must choose a passkey instead of a password.
+    - `PERMISSION_DENIED`: the passkey could not be verified.
+    """
+    RequestLink: _aio.UnaryUnaryMultiCallable[_activation_pb2.RequestLinkRequest, _activation_pb2.RequestLinkResponse]  # type: ignore[assignment]
+    """Asks the gateway to mail a link, which lasts an hour, to the address on record of an ordinary member. The
+    response is the same whether or not such a member exists. The call voids no other link, and the member's
+    credentials remain valid until the link is used.
+
+    It fails with `FAILED_PRECONDITION` if the cluster has no mail server, and with `RESOURCE_EXHAUSTED` after too
+    many requests from one source, or from all sources together.
+    """
+
+class ActivationServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets the holder of an activation link set a user's credentials. The gateway serves it to the web console, and no
+    session is needed. Operators create links with `AdminService.AddUser` and `AdminService.ChangeUser`.
+
+    `CheckActivation` and `Activate` fail with the same `NOT_FOUND` error if the link is malformed, unknown, used,
+    voided or expired, or if the code is wrong. After too many wrong codes for one link, the error is
+    `RESOURCE_EXHAUSTED`.
+    """
+
+    @_abc_1.abstractmethod
     def CheckActivation(
         self,
-        request: interbank.v1.activation_pb2.CheckActivationRequest,
+        request: _activation_pb2.CheckActivationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.activation_pb2.CheckActivationResponse, collections.abc.Awaitable[interbank.v1.activation_pb2.CheckActivationResponse]]:
+    ) -> _typing.Union[_activation_pb2.CheckActivationResponse, _abc.Awaitable[_activation_pb2.CheckActivationResponse]]:
         """Verifies a link and its code without using them up, and reports which credentials the user may choose."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Activate(
         self,
-        request: interbank.v1.activation_pb2.ActivateRequest,
+        request: _activation_pb2.ActivateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.activation_pb2.ActivateResponse, collections.abc.Awaitable[interbank.v1.activation_pb2.ActivateResponse]]:
+    ) -> _typing.Union[_activation_pb2.ActivateResponse, _abc.Awaitable[_activation_pb2.ActivateResponse]]:
         """Uses up a link, and replaces the user's password and passkeys with one new credential. The call revokes the
         user's sessions and API keys, and suspends the user's webhook endpoints.
         It also revokes the mandates that the user has granted, unless the link was created with `keep_mandates`.
@@ -187,12 +128,12 @@ class ActivationServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the passkey could not be verified.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RequestLink(
         self,
-        request: interbank.v1.activation_pb2.RequestLinkRequest,
+        request: _activation_pb2.RequestLinkRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.activation_pb2.RequestLinkResponse, collections.abc.Awaitable[interbank.v1.activation_pb2.RequestLinkResponse]]:
+    ) -> _typing.Union[_activation_pb2.RequestLinkResponse, _abc.Awaitable[_activation_pb2.RequestLinkResponse]]:
         """Asks the gateway to mail a link, which lasts an hour, to the address on record of an ordinary member. The
         response is the same whether or not such a member exists. The call voids no other link, and the member's
         credentials remain valid until the link is used.
@@ -201,4 +142,4 @@ class ActivationServiceServicer(metaclass=abc.ABCMeta):
         many requests from one source, or from all sources together.
         """
 
-def add_ActivationServiceServicer_to_server(servicer: ActivationServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ActivationServiceServicer_to_server(servicer: ActivationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,35 +3,35 @@
 isort:skip_file
 The API with which operators manage the registry, which is the gateway's record of users and admitted banks."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.access_pb2
-import interbank.v1.activation_pb2
-import interbank.v1.checkout_pb2
-import interbank.v1.passkey_pb2
-import interbank.v1.payment_pb2
-import interbank.v1.proposal_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import access_pb2 as _access_pb2
+from interbank.v1 import activation_pb2 as _activation_pb2
+from interbank.v1 import checkout_pb2 as _checkout_pb2
+from interbank.v1 import passkey_pb2 as _passkey_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+from interbank.v1 import proposal_pb2 as _proposal_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _UserTaskKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _UserTaskKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_UserTaskKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _UserTaskKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_UserTaskKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     USER_TASK_KIND_UNSPECIFIED: _UserTaskKind.ValueType  # 0
     USER_TASK_KIND_REPLACE_LOGIN: _UserTaskKind.ValueType  # 1
     """`SecureUser` with `invite`."""
@@ -50,14 +50,14 @@ USER_TASK_KIND_ADD_CASHIER: UserTaskKind.ValueType  # 2
 """`AddUser` with `float_minor`."""
 USER_TASK_KIND_OFFBOARD: UserTaskKind.ValueType  # 3
 """`OffboardUser`."""
-Global___UserTaskKind: typing_extensions.TypeAlias = UserTaskKind
+Global___UserTaskKind: _TypeAlias = UserTaskKind  # noqa: Y015
 
 class _MailState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MailStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MailState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MailStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MailState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MAIL_STATE_UNSPECIFIED: _MailState.ValueType  # 0
     """Links are not mailed, because the cluster has no mail server, or the user is not an enabled, ordinary member
     with an email address.
@@ -90,14 +90,14 @@ MAIL_STATE_REJECTED: MailState.ValueType  # 4
 """The mail server has rejected the user's address."""
 MAIL_STATE_TURNED_OFF: MailState.ValueType  # 5
 """`SecureUser` has turned mailed links off. `ChangeUserRequest.restore_mail_links` restores them."""
-Global___MailState: typing_extensions.TypeAlias = MailState
+Global___MailState: _TypeAlias = MailState  # noqa: Y015
 
 class _ApplyMode:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ApplyModeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ApplyMode.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ApplyModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ApplyMode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     APPLY_MODE_UNSPECIFIED: _ApplyMode.ValueType  # 0
     """No mode. The call fails with `INVALID_ARGUMENT`."""
     APPLY_MODE_ADD: _ApplyMode.ValueType  # 1
@@ -114,14 +114,14 @@ APPLY_MODE_ADD: ApplyMode.ValueType  # 1
 """Adds the users and accounts that the gateway has never had, and changes nothing else."""
 APPLY_MODE_OVERWRITE: ApplyMode.ValueType  # 2
 """Writes everything that the file declares, and disables the users who came from the file and have left it."""
-Global___ApplyMode: typing_extensions.TypeAlias = ApplyMode
+Global___ApplyMode: _TypeAlias = ApplyMode  # noqa: Y015
 
 class _ImportOutcome:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ImportOutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ImportOutcome.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ImportOutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ImportOutcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     IMPORT_OUTCOME_UNSPECIFIED: _ImportOutcome.ValueType  # 0
     """Not used."""
     IMPORT_OUTCOME_ADDED: _ImportOutcome.ValueType  # 1
@@ -154,64 +154,70 @@ IMPORT_OUTCOME_REPEATED: ImportOutcome.ValueType  # 5
 """The link that an earlier request with the same `link_key` has created is replaced."""
 IMPORT_OUTCOME_REFUSED: ImportOutcome.ValueType  # 6
 """The row has an error, and changes nothing."""
-Global___ImportOutcome: typing_extensions.TypeAlias = ImportOutcome
+Global___ImportOutcome: _TypeAlias = ImportOutcome  # noqa: Y015
 
-@typing.final
-class UserLimits(google.protobuf.message.Message):
+@_typing.final
+class UserLimits(_message.Message):
     """Limits on how much a user may pay, across all of the user's accounts."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PER_PAYMENT_MINOR_FIELD_NUMBER: builtins.int
-    PER_DAY_MINOR_FIELD_NUMBER: builtins.int
-    per_payment_minor: builtins.int
+    PER_PAYMENT_MINOR_FIELD_NUMBER: _builtins.int
+    PER_DAY_MINOR_FIELD_NUMBER: _builtins.int
+    per_payment_minor: _builtins.int
     """The maximum amount of a single payment, charge or authorization, in minor units (paise for INR). If it is not
     set, the cluster's default applies, if there is one.
     """
-    per_day_minor: builtins.int
+    per_day_minor: _builtins.int
     """The maximum total that the user may pay per calendar day, in minor units. Open authorizations and payments in
     flight count towards it. If it is not set, the cluster's default applies, if there is one.
     """
     def __init__(
         self,
         *,
-        per_payment_minor: builtins.int | None = ...,
-        per_day_minor: builtins.int | None = ...,
+        per_payment_minor: _builtins.int | None = ...,
+        per_day_minor: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_per_day_minor", b"_per_day_minor", "_per_payment_minor", b"_per_payment_minor", "per_day_minor", b"per_day_minor", "per_payment_minor", b"per_payment_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_per_day_minor", b"_per_day_minor", "_per_payment_minor", b"_per_payment_minor", "per_day_minor", b"per_day_minor", "per_payment_minor", b"per_payment_minor"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_per_day_minor", b"_per_day_minor"]) -> typing.Literal["per_day_minor"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_per_payment_minor", b"_per_payment_minor"]) -> typing.Literal["per_payment_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_per_day_minor", b"_per_day_minor", "_per_payment_minor", b"_per_payment_minor", "per_day_minor", b"per_day_minor", "per_payment_minor", b"per_payment_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_per_day_minor", b"_per_day_minor", "_per_payment_minor", b"_per_payment_minor", "per_day_minor", b"per_day_minor", "per_payment_minor", b"per_payment_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__per_day_minor: _TypeAlias = _typing.Literal["per_day_minor"]  # noqa: Y015
+    _WhichOneofArgType__per_day_minor: _TypeAlias = _typing.Literal["_per_day_minor", b"_per_day_minor"]  # noqa: Y015
+    _WhichOneofReturnType__per_payment_minor: _TypeAlias = _typing.Literal["per_payment_minor"]  # noqa: Y015
+    _WhichOneofArgType__per_payment_minor: _TypeAlias = _typing.Literal["_per_payment_minor", b"_per_payment_minor"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__per_day_minor) -> _WhichOneofReturnType__per_day_minor | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__per_payment_minor) -> _WhichOneofReturnType__per_payment_minor | None: ...
 
-Global___UserLimits: typing_extensions.TypeAlias = UserLimits
+Global___UserLimits: _TypeAlias = UserLimits  # noqa: Y015
 
-@typing.final
-class Merchant(google.protobuf.message.Message):
+@_typing.final
+class Merchant(_message.Message):
     """A customer's registration as a merchant, which allows the customer to create payment requests and charge
     mandates.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ORIGINS_FIELD_NUMBER: builtins.int
-    IS_CASHIER_FIELD_NUMBER: builtins.int
-    FLOAT_MINOR_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ORIGINS_FIELD_NUMBER: _builtins.int
+    IS_CASHIER_FIELD_NUMBER: _builtins.int
+    FLOAT_MINOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The merchant's display name, which payers see: one line of up to 64 visible characters. A name that looks like
     the name of another merchant is refused with `FAILED_PRECONDITION`.
     """
-    is_cashier: builtins.bool
+    is_cashier: _builtins.bool
     """True for a cashier, whose balance is a float for top-ups and is not paid out with the stalls' takings."""
-    float_minor: builtins.int
+    float_minor: _builtins.int
     """The size of a cashier's float, in minor units. The cash in her drawer is this size minus her balance. Setting
     it moves no money. In a request, 0 keeps the stored size. If none is stored, the size is the initial balance
     of her account, or else its first deposit.
     """
-    @property
-    def origins(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def origins(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 16 web origins to which payers may be sent back after a checkout. Write each origin as a browser does,
         for example `https://shop.example`. Only a loopback host may use `http`.
         """
@@ -219,187 +225,199 @@ class Merchant(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        origins: collections.abc.Iterable[builtins.str] | None = ...,
-        is_cashier: builtins.bool = ...,
-        float_minor: builtins.int = ...,
+        name: _builtins.str = ...,
+        origins: _abc.Iterable[_builtins.str] | None = ...,
+        is_cashier: _builtins.bool = ...,
+        float_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["float_minor", b"float_minor", "is_cashier", b"is_cashier", "name", b"name", "origins", b"origins"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["float_minor", b"float_minor", "is_cashier", b"is_cashier", "name", b"name", "origins", b"origins"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Merchant: typing_extensions.TypeAlias = Merchant
+Global___Merchant: _TypeAlias = Merchant  # noqa: Y015
 
-@typing.final
-class UserAccount(google.protobuf.message.Message):
+@_typing.final
+class UserAccount(_message.Message):
     """A user's account at one bank. A user can have at most one account at each bank."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    OPENING_MINOR_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    IS_PENDING_FIELD_NUMBER: builtins.int
-    REFUSAL_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    OPENING_MINOR_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    IS_PENDING_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank that holds the account, such as `HDFC`."""
-    opening_minor: builtins.int
+    opening_minor: _builtins.int
     """The balance with which the account is opened, in minor units (paise for INR)."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN of the account, if it has one. It can be set only through `ApplyUsers`."""
-    is_pending: builtins.bool
+    is_pending: _builtins.bool
     """True if the bank has not opened the account yet. It is used only in responses."""
-    refusal: builtins.str
+    refusal: _builtins.str
     """Why the bank has refused to open the pending account, in words, or else empty. It is used only in responses."""
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        opening_minor: builtins.int = ...,
-        iban: builtins.str = ...,
-        is_pending: builtins.bool = ...,
-        refusal: builtins.str = ...,
+        bank: _builtins.str = ...,
+        opening_minor: _builtins.int = ...,
+        iban: _builtins.str = ...,
+        is_pending: _builtins.bool = ...,
+        refusal: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "iban", b"iban", "is_pending", b"is_pending", "opening_minor", b"opening_minor", "refusal", b"refusal"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "iban", b"iban", "is_pending", b"is_pending", "opening_minor", b"opening_minor", "refusal", b"refusal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UserAccount: typing_extensions.TypeAlias = UserAccount
+Global___UserAccount: _TypeAlias = UserAccount  # noqa: Y015
 
-@typing.final
-class UserTask(google.protobuf.message.Message):
+@_typing.final
+class UserTask(_message.Message):
     """The progress of a request about a user that takes several steps."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    IS_FINISHED_FIELD_NUMBER: builtins.int
-    STEPS_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    IS_FINISHED_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
     kind: Global___UserTaskKind.ValueType
     """The kind of request."""
-    is_finished: builtins.bool
+    is_finished: _builtins.bool
     """False while the request is running or waiting for a second operator, and after it was interrupted."""
-    @property
-    def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.proposal_pb2.ProposalStep]:
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[_proposal_pb2.ProposalStep]:
         """The steps, in order. The amount of a deposit or a withdrawal is 0 until that step has been attempted."""
 
     def __init__(
         self,
         *,
         kind: Global___UserTaskKind.ValueType = ...,
-        is_finished: builtins.bool = ...,
-        steps: collections.abc.Iterable[interbank.v1.proposal_pb2.ProposalStep] | None = ...,
+        is_finished: _builtins.bool = ...,
+        steps: _abc.Iterable[_proposal_pb2.ProposalStep] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_finished", b"is_finished", "kind", b"kind", "steps", b"steps"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_finished", b"is_finished", "kind", b"kind", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UserTask: typing_extensions.TypeAlias = UserTask
+Global___UserTask: _TypeAlias = UserTask  # noqa: Y015
 
-@typing.final
-class User(google.protobuf.message.Message):
+@_typing.final
+class User(_message.Message):
     """A user in the gateway's registry."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    IS_DISABLED_FIELD_NUMBER: builtins.int
-    LIMITS_FIELD_NUMBER: builtins.int
-    DEFAULT_LIMITS_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    IS_DECLARED_FIELD_NUMBER: builtins.int
-    SESSIONS_FIELD_NUMBER: builtins.int
-    CHANGED_AT_FIELD_NUMBER: builtins.int
-    CHANGED_BY_FIELD_NUMBER: builtins.int
-    MERCHANT_FIELD_NUMBER: builtins.int
-    PROVIDER_FIELD_NUMBER: builtins.int
-    SUBJECT_FIELD_NUMBER: builtins.int
-    NEEDS_PASSWORD_FIELD_NUMBER: builtins.int
-    LINK_EXPIRES_AT_FIELD_NUMBER: builtins.int
-    TASK_FIELD_NUMBER: builtins.int
-    PASSKEYS_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    CONTACT_FIELD_NUMBER: builtins.int
-    IS_CONTACT_ERASED_FIELD_NUMBER: builtins.int
-    OWED_MINOR_FIELD_NUMBER: builtins.int
-    MAIL_STATE_FIELD_NUMBER: builtins.int
-    MAIL_ADDRESS_FIELD_NUMBER: builtins.int
-    LANGUAGE_FIELD_NUMBER: builtins.int
-    PAYOUTS_HELD_UNTIL_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    IS_DISABLED_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    DEFAULT_LIMITS_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    IS_DECLARED_FIELD_NUMBER: _builtins.int
+    SESSIONS_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_FIELD_NUMBER: _builtins.int
+    CHANGED_BY_FIELD_NUMBER: _builtins.int
+    MERCHANT_FIELD_NUMBER: _builtins.int
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    NEEDS_PASSWORD_FIELD_NUMBER: _builtins.int
+    LINK_EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    TASK_FIELD_NUMBER: _builtins.int
+    PASSKEYS_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    CONTACT_FIELD_NUMBER: _builtins.int
+    IS_CONTACT_ERASED_FIELD_NUMBER: _builtins.int
+    OWED_MINOR_FIELD_NUMBER: _builtins.int
+    MAIL_STATE_FIELD_NUMBER: _builtins.int
+    MAIL_ADDRESS_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
+    PAYOUTS_HELD_UNTIL_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The user name, which is unique in the cluster."""
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """Whether the user is a customer, an operator or an auditor."""
-    is_disabled: builtins.bool
+    is_disabled: _builtins.bool
     """True if the user is disabled and cannot log in. It is also true for a user who was removed from `users.json`,
     or was removed by the bank that enrolled them.
     """
-    is_declared: builtins.bool
+    is_declared: _builtins.bool
     """True if the user was listed in `users.json` when that file was last applied."""
-    sessions: builtins.int
+    sessions: _builtins.int
     """The number of active sessions that the user has."""
-    changed_by: builtins.str
+    changed_by: _builtins.str
     """The actor who made the most recent change to the user."""
-    provider: builtins.str
+    provider: _builtins.str
     """The OpenID Connect provider through which the user logs in: the name of the bank that enrolled the user, or
     `staff` for the provider of operators and auditors. It is empty if the user does not log in through a
     provider.
     """
-    subject: builtins.str
+    subject: _builtins.str
     """The value that identifies the user at their OpenID Connect provider. It is empty if the user does not log in
     through a provider.
     """
-    needs_password: builtins.bool
+    needs_password: _builtins.bool
     """True if the user cannot log in because they have no password, passkey or provider. This is the case after
     an invitation, a promotion or `SecureUser`, until the user follows an activation link or is given a password.
     """
-    display_name: builtins.str
+    display_name: _builtins.str
     """The user's full display name. It is empty if the user has none."""
-    contact: builtins.str
+    contact: _builtins.str
     """The user's email address or member number. It is empty if the user has none."""
-    is_contact_erased: builtins.bool
+    is_contact_erased: _builtins.bool
     """True if `contact` is empty because it or the display name was erased. An import must then not set it again."""
-    owed_minor: builtins.int
+    owed_minor: _builtins.int
     """The sum of the user's payouts that are owed, in minor units. That is the money that `OffboardUser` has
     withdrawn, and that is neither in a payout run nor paid by hand. A cashier's float is not owed.
     """
     mail_state: Global___MailState.ValueType
     """Whether the user's activation links are mailed, and what became of the last invitation."""
-    mail_address: builtins.str
+    mail_address: _builtins.str
     """The address in `contact` to which the user's activation links are mailed. It is empty if they are not mailed."""
-    language: builtins.str
+    language: _builtins.str
     """The language of the user's mails, as a tag such as `de`. If it is empty, the cluster's default applies."""
-    @property
+    @_builtins.property
     def limits(self) -> Global___UserLimits:
         """The user's own limits on how much they may pay."""
 
-    @property
+    @_builtins.property
     def default_limits(self) -> Global___UserLimits:
         """The cluster's default limits, each of which applies unless `limits` overrides it. A limit that is set in
         neither field does not exist. This field is empty for staff, who cannot pay.
         """
 
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """The user's accounts, including any that have not been opened yet."""
 
-    @property
-    def changed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def changed_at(self) -> _timestamp_pb2.Timestamp:
         """The time of the most recent change to the user."""
 
-    @property
+    @_builtins.property
     def merchant(self) -> Global___Merchant:
         """The user's merchant registration. It is not set if the user is not a merchant."""
 
-    @property
-    def link_expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def link_expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the user's unused activation link expires or expired. It is not set if there is no link."""
 
-    @property
+    @_builtins.property
     def task(self) -> Global___UserTask:
         """The last change that an operator has made to the user, if that change takes several steps."""
 
-    @property
-    def passkeys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.passkey_pb2.Passkey]:
+    @_builtins.property
+    def passkeys(self) -> _containers.RepeatedCompositeFieldContainer[_passkey_pb2.Passkey]:
         """The user's passkeys. A user who has a passkey has no password."""
 
-    @property
-    def payouts_held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def payouts_held_until(self) -> _timestamp_pb2.Timestamp:
         """The end of the seven days for which payouts are held after the user has used a mailed link. It is
         not set if there is no such hold, or if it does not apply, because the user cannot have entered the IBAN.
         """
@@ -407,78 +425,81 @@ class User(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        is_disabled: builtins.bool = ...,
+        name: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        is_disabled: _builtins.bool = ...,
         limits: Global___UserLimits | None = ...,
         default_limits: Global___UserLimits | None = ...,
-        accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
-        is_declared: builtins.bool = ...,
-        sessions: builtins.int = ...,
-        changed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        changed_by: builtins.str = ...,
+        accounts: _abc.Iterable[Global___UserAccount] | None = ...,
+        is_declared: _builtins.bool = ...,
+        sessions: _builtins.int = ...,
+        changed_at: _timestamp_pb2.Timestamp | None = ...,
+        changed_by: _builtins.str = ...,
         merchant: Global___Merchant | None = ...,
-        provider: builtins.str = ...,
-        subject: builtins.str = ...,
-        needs_password: builtins.bool = ...,
-        link_expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        provider: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        needs_password: _builtins.bool = ...,
+        link_expires_at: _timestamp_pb2.Timestamp | None = ...,
         task: Global___UserTask | None = ...,
-        passkeys: collections.abc.Iterable[interbank.v1.passkey_pb2.Passkey] | None = ...,
-        display_name: builtins.str = ...,
-        contact: builtins.str = ...,
-        is_contact_erased: builtins.bool = ...,
-        owed_minor: builtins.int = ...,
+        passkeys: _abc.Iterable[_passkey_pb2.Passkey] | None = ...,
+        display_name: _builtins.str = ...,
+        contact: _builtins.str = ...,
+        is_contact_erased: _builtins.bool = ...,
+        owed_minor: _builtins.int = ...,
         mail_state: Global___MailState.ValueType = ...,
-        mail_address: builtins.str = ...,
-        language: builtins.str = ...,
-        payouts_held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        mail_address: _builtins.str = ...,
+        language: _builtins.str = ...,
+        payouts_held_until: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "payouts_held_until", b"payouts_held_until", "task", b"task"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "link_expires_at", b"link_expires_at", "mail_address", b"mail_address", "mail_state", b"mail_state", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "owed_minor", b"owed_minor", "passkeys", b"passkeys", "payouts_held_until", b"payouts_held_until", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changed_at", b"changed_at", "default_limits", b"default_limits", "limits", b"limits", "link_expires_at", b"link_expires_at", "merchant", b"merchant", "payouts_held_until", b"payouts_held_until", "task", b"task"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "changed_at", b"changed_at", "changed_by", b"changed_by", "contact", b"contact", "default_limits", b"default_limits", "display_name", b"display_name", "is_contact_erased", b"is_contact_erased", "is_declared", b"is_declared", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "link_expires_at", b"link_expires_at", "mail_address", b"mail_address", "mail_state", b"mail_state", "merchant", b"merchant", "name", b"name", "needs_password", b"needs_password", "owed_minor", b"owed_minor", "passkeys", b"passkeys", "payouts_held_until", b"payouts_held_until", "provider", b"provider", "role", b"role", "sessions", b"sessions", "subject", b"subject", "task", b"task"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___User: typing_extensions.TypeAlias = User
+Global___User: _TypeAlias = User  # noqa: Y015
 
-@typing.final
-class DeclaredUser(google.protobuf.message.Message):
+@_typing.final
+class DeclaredUser(_message.Message):
     """A user as declared in `users.json`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    PASSWORD_HASH_FIELD_NUMBER: builtins.int
-    IS_DISABLED_FIELD_NUMBER: builtins.int
-    LIMITS_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    MERCHANT_FIELD_NUMBER: builtins.int
-    OMITTED_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PASSWORD_HASH_FIELD_NUMBER: _builtins.int
+    IS_DISABLED_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    MERCHANT_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The user name, in lower case. Required."""
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The role of the user. Required."""
-    password_hash: builtins.str
+    password_hash: _builtins.str
     """The user's password, as an Argon2id hash in PHC string format. If it is empty, an existing user keeps the
     current password, and a new user has none.
     """
-    is_disabled: builtins.bool
+    is_disabled: _builtins.bool
     """If true, the user cannot log in."""
-    display_name: builtins.str
+    display_name: _builtins.str
     """A display name, which is set only if the user has this password hash and has never had a display name."""
-    @property
+    @_builtins.property
     def limits(self) -> Global___UserLimits:
         """The limits on how much the user may pay. If it is omitted, the file declares no limits."""
 
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """The user's accounts, with at most one at each bank."""
 
-    @property
+    @_builtins.property
     def merchant(self) -> Global___Merchant:
         """The user's merchant registration. Omit it if the user is not a merchant."""
 
-    @property
-    def omitted(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def omitted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The fields that the file does not declare, out of `is_disabled`, `limits` and `merchant`. An existing user
         keeps their current values, unless the previously applied entry had set them.
         """
@@ -486,103 +507,110 @@ class DeclaredUser(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        password_hash: builtins.str = ...,
-        is_disabled: builtins.bool = ...,
+        name: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        password_hash: _builtins.str = ...,
+        is_disabled: _builtins.bool = ...,
         limits: Global___UserLimits | None = ...,
-        accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
+        accounts: _abc.Iterable[Global___UserAccount] | None = ...,
         merchant: Global___Merchant | None = ...,
-        omitted: collections.abc.Iterable[builtins.str] | None = ...,
-        display_name: builtins.str = ...,
+        omitted: _abc.Iterable[_builtins.str] | None = ...,
+        display_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "omitted", b"omitted", "password_hash", b"password_hash", "role", b"role"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "merchant", b"merchant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "display_name", b"display_name", "is_disabled", b"is_disabled", "limits", b"limits", "merchant", b"merchant", "name", b"name", "omitted", b"omitted", "password_hash", b"password_hash", "role", b"role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DeclaredUser: typing_extensions.TypeAlias = DeclaredUser
+Global___DeclaredUser: _TypeAlias = DeclaredUser  # noqa: Y015
 
-@typing.final
-class AppliedChange(google.protobuf.message.Message):
+@_typing.final
+class AppliedChange(_message.Message):
     """A change that applying the configuration makes to one user, bank or setting."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    OVERWRITES_FIELD_NUMBER: builtins.int
-    DETAILS_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    ADMITS_DECLARED_PASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    OVERWRITES_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    ADMITS_DECLARED_PASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the user, bank or setting that changes."""
-    description: builtins.str
+    description: _builtins.str
     """A human-readable summary of the change, such as `created` or `changed password, limits`."""
-    id: builtins.str
+    id: _builtins.str
     """Identifies a change of a user, for `ApplyUsersRequest.confirmed`. It lapses if anybody changes the user."""
-    overwrites: builtins.bool
+    overwrites: _builtins.bool
     """True if the change does more than add a user or an account."""
-    admits_declared_password: builtins.bool
+    admits_declared_password: _builtins.bool
     """True if, after the change, the user can log in with the password that the file declares."""
-    @property
-    def details(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def details(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The old and the new value of each changed field, as human-readable lines. They never contain a password hash."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Human-readable warnings that the change restores access, or undoes a change that was made at the gateway."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        description: builtins.str = ...,
-        id: builtins.str = ...,
-        overwrites: builtins.bool = ...,
-        details: collections.abc.Iterable[builtins.str] | None = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
-        admits_declared_password: builtins.bool = ...,
+        name: _builtins.str = ...,
+        description: _builtins.str = ...,
+        id: _builtins.str = ...,
+        overwrites: _builtins.bool = ...,
+        details: _abc.Iterable[_builtins.str] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        admits_declared_password: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["admits_declared_password", b"admits_declared_password", "description", b"description", "details", b"details", "id", b"id", "name", b"name", "overwrites", b"overwrites", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admits_declared_password", b"admits_declared_password", "description", b"description", "details", b"details", "id", b"id", "name", b"name", "overwrites", b"overwrites", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AppliedChange: typing_extensions.TypeAlias = AppliedChange
+Global___AppliedChange: _TypeAlias = AppliedChange  # noqa: Y015
 
-@typing.final
-class ApplyUsersRequest(google.protobuf.message.Message):
+@_typing.final
+class ApplyUsersRequest(_message.Message):
     """The request message of `ApplyUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DIGEST_FIELD_NUMBER: builtins.int
-    USERS_FIELD_NUMBER: builtins.int
-    AFTER_FIELD_NUMBER: builtins.int
-    IS_LAST_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    MODE_FIELD_NUMBER: builtins.int
-    CONFIRMED_FIELD_NUMBER: builtins.int
-    digest: builtins.str
+    DIGEST_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    IS_LAST_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    digest: _builtins.str
     """A hash that identifies the version of `users.json`, as up to 64 hexadecimal digits. Required. Send the same
     value with every page.
     """
-    after: builtins.str
+    after: _builtins.str
     """The `next_after` of the previous response. Leave it empty for the first page."""
-    is_last: builtins.bool
+    is_last: _builtins.bool
     """True if the file contains no more users after this page."""
-    dry_run: builtins.bool
+    dry_run: _builtins.bool
     """If true, the gateway validates the request and reports the changes that it would make, without making them."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who applies the configuration, which is recorded in the audit log. Required."""
     mode: Global___ApplyMode.ValueType
     """What the call may do to existing users. Required."""
-    @property
-    def users(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredUser]:
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeclaredUser]:
         """The next users in the file whose names sort after `after`, in ascending order of name. A page contains at most
         500 users, and only the last page may be empty.
         """
 
-    @property
-    def confirmed(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def confirmed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The `id` of each change from the dry run that may be made. `APPLY_MODE_OVERWRITE` refuses a page that would
         make any other change. A page makes at most 1,500 changes.
         """
@@ -591,155 +619,167 @@ class ApplyUsersRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        digest: builtins.str = ...,
-        users: collections.abc.Iterable[Global___DeclaredUser] | None = ...,
-        after: builtins.str = ...,
-        is_last: builtins.bool = ...,
-        dry_run: builtins.bool = ...,
-        actor: builtins.str = ...,
+        digest: _builtins.str = ...,
+        users: _abc.Iterable[Global___DeclaredUser] | None = ...,
+        after: _builtins.str = ...,
+        is_last: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+        actor: _builtins.str = ...,
         mode: Global___ApplyMode.ValueType = ...,
-        confirmed: collections.abc.Iterable[builtins.str] | None = ...,
+        confirmed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "after", b"after", "confirmed", b"confirmed", "digest", b"digest", "dry_run", b"dry_run", "is_last", b"is_last", "mode", b"mode", "users", b"users"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "after", b"after", "confirmed", b"confirmed", "digest", b"digest", "dry_run", b"dry_run", "is_last", b"is_last", "mode", b"mode", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApplyUsersRequest: typing_extensions.TypeAlias = ApplyUsersRequest
+Global___ApplyUsersRequest: _TypeAlias = ApplyUsersRequest  # noqa: Y015
 
-@typing.final
-class ApplyUsersResponse(google.protobuf.message.Message):
+@_typing.final
+class ApplyUsersResponse(_message.Message):
     """The response message of `ApplyUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANGES_FIELD_NUMBER: builtins.int
-    NEXT_AFTER_FIELD_NUMBER: builtins.int
-    UNAPPLIED_FIELD_NUMBER: builtins.int
-    next_after: builtins.str
+    CHANGES_FIELD_NUMBER: _builtins.int
+    NEXT_AFTER_FIELD_NUMBER: _builtins.int
+    UNAPPLIED_FIELD_NUMBER: _builtins.int
+    next_after: _builtins.str
     """The last user name that this call processed, which can come before the end of the page. In the next request,
     pass it as `after` and send the users that follow it. It is empty when all users have been processed.
     """
-    @property
-    def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:
         """The changes that this page made to users, or would make in a dry run."""
 
-    @property
-    def unapplied(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unapplied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `APPLY_MODE_ADD`, the users whose entries were edited or deleted, and who now differ from the file."""
 
     def __init__(
         self,
         *,
-        changes: collections.abc.Iterable[Global___AppliedChange] | None = ...,
-        next_after: builtins.str = ...,
-        unapplied: collections.abc.Iterable[builtins.str] | None = ...,
+        changes: _abc.Iterable[Global___AppliedChange] | None = ...,
+        next_after: _builtins.str = ...,
+        unapplied: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "next_after", b"next_after", "unapplied", b"unapplied"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "next_after", b"next_after", "unapplied", b"unapplied"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApplyUsersResponse: typing_extensions.TypeAlias = ApplyUsersResponse
+Global___ApplyUsersResponse: _TypeAlias = ApplyUsersResponse  # noqa: Y015
 
-@typing.final
-class DeclaredBank(google.protobuf.message.Message):
+@_typing.final
+class DeclaredBank(_message.Message):
     """A bank as declared in `cluster.yaml`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ADDRESSES_FIELD_NUMBER: builtins.int
-    NET_DEBIT_CAP_MINOR_FIELD_NUMBER: builtins.int
-    BIC_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    ACCOUNT_HOLDER_FIELD_NUMBER: builtins.int
-    TOP_UP_TEXT_FIELD_NUMBER: builtins.int
-    PAIN_VERSION_FIELD_NUMBER: builtins.int
-    PAYOUTS_PER_RUN_FIELD_NUMBER: builtins.int
-    READS_MEMOS_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    NET_DEBIT_CAP_MINOR_FIELD_NUMBER: _builtins.int
+    BIC_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    ACCOUNT_HOLDER_FIELD_NUMBER: _builtins.int
+    TOP_UP_TEXT_FIELD_NUMBER: _builtins.int
+    PAIN_VERSION_FIELD_NUMBER: _builtins.int
+    PAYOUTS_PER_RUN_FIELD_NUMBER: _builtins.int
+    READS_MEMOS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the bank, such as `HDFC`. Required."""
-    addresses: builtins.str
+    addresses: _builtins.str
     """A comma-separated list of `host:port` addresses at which the gateway may connect to the bank without waiting
     for the bank to register again. Leave it empty for a bank that runs on another host.
     """
-    net_debit_cap_minor: builtins.int
+    net_debit_cap_minor: _builtins.int
     """The bank's net debit cap, which is the most that it may owe the other banks, in minor units (paise for INR).
     If it is not set, there is no cap.
     """
-    bic: builtins.str
+    bic: _builtins.str
     """The BIC of the bank. Optional. No two banks may have the same BIC."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN of the real account to which the bank's customers send top-ups. Optional. No two banks may have the
     same IBAN.
     """
-    account_holder: builtins.str
+    account_holder: _builtins.str
     """The name in which the real account is held: up to 70 characters on one line. It is required with `iban`."""
-    top_up_text: builtins.str
+    top_up_text: _builtins.str
     """The operator's own explanation of how to top up: up to 500 characters on one line. Optional."""
-    pain_version: builtins.str
+    pain_version: _builtins.str
     """The version of pain.001 in which payout files are written: `09`, which is the default, or `03`."""
-    payouts_per_run: builtins.int
+    payouts_per_run: _builtins.int
     """The most payouts of one run, up to 5,000. The default is 1,000."""
-    reads_memos: builtins.bool
+    reads_memos: _builtins.bool
     """If true, the bank may read the memos of the transactions in which it takes part."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        addresses: builtins.str = ...,
-        net_debit_cap_minor: builtins.int | None = ...,
-        bic: builtins.str = ...,
-        iban: builtins.str = ...,
-        account_holder: builtins.str = ...,
-        top_up_text: builtins.str = ...,
-        pain_version: builtins.str = ...,
-        payouts_per_run: builtins.int = ...,
-        reads_memos: builtins.bool = ...,
+        name: _builtins.str = ...,
+        addresses: _builtins.str = ...,
+        net_debit_cap_minor: _builtins.int | None = ...,
+        bic: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        account_holder: _builtins.str = ...,
+        top_up_text: _builtins.str = ...,
+        pain_version: _builtins.str = ...,
+        payouts_per_run: _builtins.int = ...,
+        reads_memos: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "net_debit_cap_minor", b"net_debit_cap_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "payouts_per_run", b"payouts_per_run", "reads_memos", b"reads_memos", "top_up_text", b"top_up_text"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor"]) -> typing.Literal["net_debit_cap_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "net_debit_cap_minor", b"net_debit_cap_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor", "account_holder", b"account_holder", "addresses", b"addresses", "bic", b"bic", "iban", b"iban", "name", b"name", "net_debit_cap_minor", b"net_debit_cap_minor", "pain_version", b"pain_version", "payouts_per_run", b"payouts_per_run", "reads_memos", b"reads_memos", "top_up_text", b"top_up_text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__net_debit_cap_minor: _TypeAlias = _typing.Literal["net_debit_cap_minor"]  # noqa: Y015
+    _WhichOneofArgType__net_debit_cap_minor: _TypeAlias = _typing.Literal["_net_debit_cap_minor", b"_net_debit_cap_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__net_debit_cap_minor) -> _WhichOneofReturnType__net_debit_cap_minor | None: ...
 
-Global___DeclaredBank: typing_extensions.TypeAlias = DeclaredBank
+Global___DeclaredBank: _TypeAlias = DeclaredBank  # noqa: Y015
 
-@typing.final
-class DeclaredProvider(google.protobuf.message.Message):
+@_typing.final
+class DeclaredProvider(_message.Message):
     """The settings of an OpenID Connect provider through which users log in (see `OidcService`)."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ISSUER_FIELD_NUMBER: builtins.int
-    CLIENT_ID_FIELD_NUMBER: builtins.int
-    CLIENT_SECRET_FIELD_NUMBER: builtins.int
-    CA_FIELD_NUMBER: builtins.int
-    DISCOVERY_URL_FIELD_NUMBER: builtins.int
-    SCOPES_FIELD_NUMBER: builtins.int
-    SUBJECT_CLAIM_FIELD_NUMBER: builtins.int
-    ASSUME_VERIFIED_FIELD_NUMBER: builtins.int
-    FRESH_LOGIN_FIELD_NUMBER: builtins.int
-    BYPASS_PROXY_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ISSUER_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_SECRET_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
+    DISCOVERY_URL_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    SUBJECT_CLAIM_FIELD_NUMBER: _builtins.int
+    ASSUME_VERIFIED_FIELD_NUMBER: _builtins.int
+    FRESH_LOGIN_FIELD_NUMBER: _builtins.int
+    BYPASS_PROXY_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The group of users that the provider serves: the name of one of the declared banks for that bank's customers,
     or `staff` for operators and auditors. Required.
     """
-    issuer: builtins.str
+    issuer: _builtins.str
     """The provider's issuer URL. Required. It must use `https`, unless the host is a loopback address."""
-    client_id: builtins.str
+    client_id: _builtins.str
     """The client ID under which the gateway is registered at the provider. Required."""
-    client_secret: builtins.str
+    client_secret: _builtins.str
     """The client secret that the provider issued to the gateway. Leave it empty for a public client."""
-    ca: builtins.str
+    ca: _builtins.str
     """The certificates of the authorities that sign the provider's TLS certificates, in PEM format. If it is empty,
     the public certificate authorities are trusted.
     """
-    discovery_url: builtins.str
+    discovery_url: _builtins.str
     """The URL of the provider's discovery document. The default is the issuer URL followed by
     `/.well-known/openid-configuration`.
     """
-    subject_claim: builtins.str
+    subject_claim: _builtins.str
     """The ID token claim that identifies a user. The default is `sub`."""
-    assume_verified: builtins.bool
+    assume_verified: _builtins.bool
     """If true, an `email` or `phone_number` claim is treated as verified when the provider does not state whether it
     has been verified.
     """
-    fresh_login: builtins.str
+    fresh_login: _builtins.str
     """How the gateway decides whether the user has just authenticated at the provider:
 
     - `verified` (the default): the ID token must contain a recent `auth_time` claim.
@@ -747,45 +787,49 @@ class DeclaredProvider(google.protobuf.message.Message):
       `verified` allows.
     - `never`: `auth_time` is ignored, and no login through this provider counts as fresh authentication.
     """
-    bypass_proxy: builtins.bool
+    bypass_proxy: _builtins.bool
     """If true, the gateway connects to the provider directly, even if the cluster has an outgoing proxy."""
-    @property
-    def scopes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The OAuth scopes to request in addition to `openid`."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        issuer: builtins.str = ...,
-        client_id: builtins.str = ...,
-        client_secret: builtins.str = ...,
-        ca: builtins.str = ...,
-        discovery_url: builtins.str = ...,
-        scopes: collections.abc.Iterable[builtins.str] | None = ...,
-        subject_claim: builtins.str = ...,
-        assume_verified: builtins.bool = ...,
-        fresh_login: builtins.str = ...,
-        bypass_proxy: builtins.bool = ...,
+        name: _builtins.str = ...,
+        issuer: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        client_secret: _builtins.str = ...,
+        ca: _builtins.str = ...,
+        discovery_url: _builtins.str = ...,
+        scopes: _abc.Iterable[_builtins.str] | None = ...,
+        subject_claim: _builtins.str = ...,
+        assume_verified: _builtins.bool = ...,
+        fresh_login: _builtins.str = ...,
+        bypass_proxy: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["assume_verified", b"assume_verified", "bypass_proxy", b"bypass_proxy", "ca", b"ca", "client_id", b"client_id", "client_secret", b"client_secret", "discovery_url", b"discovery_url", "fresh_login", b"fresh_login", "issuer", b"issuer", "name", b"name", "scopes", b"scopes", "subject_claim", b"subject_claim"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assume_verified", b"assume_verified", "bypass_proxy", b"bypass_proxy", "ca", b"ca", "client_id", b"client_id", "client_secret", b"client_secret", "discovery_url", b"discovery_url", "fresh_login", b"fresh_login", "issuer", b"issuer", "name", b"name", "scopes", b"scopes", "subject_claim", b"subject_claim"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DeclaredProvider: typing_extensions.TypeAlias = DeclaredProvider
+Global___DeclaredProvider: _TypeAlias = DeclaredProvider  # noqa: Y015
 
-@typing.final
-class CheckProviderRequest(google.protobuf.message.Message):
+@_typing.final
+class CheckProviderRequest(_message.Message):
     """The request message of `CheckProvider`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROVIDER_FIELD_NUMBER: builtins.int
-    REDIRECT_URIS_FIELD_NUMBER: builtins.int
-    @property
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    REDIRECT_URIS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def provider(self) -> Global___DeclaredProvider:
         """The provider settings to test. Required."""
 
-    @property
-    def redirect_uris(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def redirect_uris(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 8 redirect URIs to test. At least one of them should be registered at the provider."""
 
     def _unary_response(self) -> CheckProviderResponse: ...
@@ -793,110 +837,121 @@ class CheckProviderRequest(google.protobuf.message.Message):
         self,
         *,
         provider: Global___DeclaredProvider | None = ...,
-        redirect_uris: collections.abc.Iterable[builtins.str] | None = ...,
+        redirect_uris: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["provider", b"provider"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["provider", b"provider", "redirect_uris", b"redirect_uris"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["provider", b"provider"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["provider", b"provider", "redirect_uris", b"redirect_uris"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckProviderRequest: typing_extensions.TypeAlias = CheckProviderRequest
+Global___CheckProviderRequest: _TypeAlias = CheckProviderRequest  # noqa: Y015
 
-@typing.final
-class ProviderFinding(google.protobuf.message.Message):
+@_typing.final
+class ProviderFinding(_message.Message):
     """A problem that `CheckProvider` found with an OpenID Connect provider."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROBLEM_FIELD_NUMBER: builtins.int
-    ADVICE_FIELD_NUMBER: builtins.int
-    IS_FATAL_FIELD_NUMBER: builtins.int
-    problem: builtins.str
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    IS_FATAL_FIELD_NUMBER: _builtins.int
+    problem: _builtins.str
     """A description of the problem, worded to follow the words "the provider"."""
-    advice: builtins.str
+    advice: _builtins.str
     """A suggestion for fixing the problem."""
-    is_fatal: builtins.bool
+    is_fatal: _builtins.bool
     """True if the problem prevents all logins through this provider."""
     def __init__(
         self,
         *,
-        problem: builtins.str = ...,
-        advice: builtins.str = ...,
-        is_fatal: builtins.bool = ...,
+        problem: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        is_fatal: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "is_fatal", b"is_fatal", "problem", b"problem"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "is_fatal", b"is_fatal", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ProviderFinding: typing_extensions.TypeAlias = ProviderFinding
+Global___ProviderFinding: _TypeAlias = ProviderFinding  # noqa: Y015
 
-@typing.final
-class CheckProviderResponse(google.protobuf.message.Message):
+@_typing.final
+class CheckProviderResponse(_message.Message):
     """The response message of `CheckProvider`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FINDINGS_FIELD_NUMBER: builtins.int
-    IS_APPLIED_FIELD_NUMBER: builtins.int
-    is_applied: builtins.bool
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    IS_APPLIED_FIELD_NUMBER: _builtins.int
+    is_applied: _builtins.bool
     """True if the tested settings, including the client secret, are the ones that the gateway is currently using."""
-    @property
-    def findings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ProviderFinding]:
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProviderFinding]:
         """The problems that were found. The list is empty if the provider passed all checks."""
 
     def __init__(
         self,
         *,
-        findings: collections.abc.Iterable[Global___ProviderFinding] | None = ...,
-        is_applied: builtins.bool = ...,
+        findings: _abc.Iterable[Global___ProviderFinding] | None = ...,
+        is_applied: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["findings", b"findings", "is_applied", b"is_applied"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["findings", b"findings", "is_applied", b"is_applied"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckProviderResponse: typing_extensions.TypeAlias = CheckProviderResponse
+Global___CheckProviderResponse: _TypeAlias = CheckProviderResponse  # noqa: Y015
 
-@typing.final
-class ApplyBanksRequest(google.protobuf.message.Message):
+@_typing.final
+class ApplyBanksRequest(_message.Message):
     """The request message of `ApplyBanks`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANKS_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    START_ID_FIELD_NUMBER: builtins.int
-    PROVIDERS_FIELD_NUMBER: builtins.int
-    SECOND_APPROVER_FIELD_NUMBER: builtins.int
-    TRUST_ADDRESSES_FIELD_NUMBER: builtins.int
-    KEEP_BANK_ADDRESSES_FIELD_NUMBER: builtins.int
-    currency: builtins.str
+    BANKS_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    START_ID_FIELD_NUMBER: _builtins.int
+    PROVIDERS_FIELD_NUMBER: _builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: _builtins.int
+    TRUST_ADDRESSES_FIELD_NUMBER: _builtins.int
+    KEEP_BANK_ADDRESSES_FIELD_NUMBER: _builtins.int
+    currency: _builtins.str
     """The currency of all amounts, as an ISO 4217 code such as `INR`. It must match the currency that the gateway
     was started with, and cannot change once accounts exist.
     """
-    dry_run: builtins.bool
+    dry_run: _builtins.bool
     """If true, the gateway validates the request and reports the changes that it would make, without making them."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who applies the configuration, which is recorded in the audit log. Required."""
-    start_id: builtins.str
+    start_id: _builtins.str
     """The ID that was passed to the gateway's `--await-apply` option, if any. A gateway that was started with that
     option starts serving clients once it receives the matching ID.
     """
-    second_approver: builtins.bool
+    second_approver: _builtins.bool
     """Whether changes that operators make at the web console need approval by a second operator (see
     `ProposalService`). If it is not set, the current setting is kept.
     """
-    trust_addresses: builtins.bool
+    trust_addresses: _builtins.bool
     """If true, the email addresses that users already have become credentials. A gateway that is newly started with
     a mail server mails no link until then, unless there are no such addresses.
     """
-    keep_bank_addresses: builtins.bool
+    keep_bank_addresses: _builtins.bool
     """If true, a bank that is already admitted keeps its `addresses`. A caller on another host sets this, because only
     the supervisor that starts the banks knows where the gateway reaches them.
     """
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredBank]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeclaredBank]:
         """The complete list of banks. A previously admitted bank that is not in the list is removed, unless it is
         connected or has taken part in a payment.
         """
 
-    @property
-    def providers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DeclaredProvider]:
+    @_builtins.property
+    def providers(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeclaredProvider]:
         """The complete list of OpenID Connect providers. If a provider is omitted, or its issuer or subject claim
         changes, its users can no longer log in and their sessions are revoked.
         """
@@ -905,150 +960,158 @@ class ApplyBanksRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        banks: collections.abc.Iterable[Global___DeclaredBank] | None = ...,
-        currency: builtins.str = ...,
-        dry_run: builtins.bool = ...,
-        actor: builtins.str = ...,
-        start_id: builtins.str = ...,
-        providers: collections.abc.Iterable[Global___DeclaredProvider] | None = ...,
-        second_approver: builtins.bool | None = ...,
-        trust_addresses: builtins.bool = ...,
-        keep_bank_addresses: builtins.bool = ...,
+        banks: _abc.Iterable[Global___DeclaredBank] | None = ...,
+        currency: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        start_id: _builtins.str = ...,
+        providers: _abc.Iterable[Global___DeclaredProvider] | None = ...,
+        second_approver: _builtins.bool | None = ...,
+        trust_addresses: _builtins.bool = ...,
+        keep_bank_addresses: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "second_approver", b"second_approver"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "keep_bank_addresses", b"keep_bank_addresses", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id", "trust_addresses", b"trust_addresses"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_second_approver", b"_second_approver"]) -> typing.Literal["second_approver"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_second_approver", b"_second_approver", "second_approver", b"second_approver"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_second_approver", b"_second_approver", "actor", b"actor", "banks", b"banks", "currency", b"currency", "dry_run", b"dry_run", "keep_bank_addresses", b"keep_bank_addresses", "providers", b"providers", "second_approver", b"second_approver", "start_id", b"start_id", "trust_addresses", b"trust_addresses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__second_approver: _TypeAlias = _typing.Literal["second_approver"]  # noqa: Y015
+    _WhichOneofArgType__second_approver: _TypeAlias = _typing.Literal["_second_approver", b"_second_approver"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__second_approver) -> _WhichOneofReturnType__second_approver | None: ...
 
-Global___ApplyBanksRequest: typing_extensions.TypeAlias = ApplyBanksRequest
+Global___ApplyBanksRequest: _TypeAlias = ApplyBanksRequest  # noqa: Y015
 
-@typing.final
-class ApplyBanksResponse(google.protobuf.message.Message):
+@_typing.final
+class ApplyBanksResponse(_message.Message):
     """The response message of `ApplyBanks`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANGES_FIELD_NUMBER: builtins.int
-    USERS_DIGEST_FIELD_NUMBER: builtins.int
-    NOTES_FIELD_NUMBER: builtins.int
-    ACCOUNTS_OPENING_FIELD_NUMBER: builtins.int
-    SECOND_APPROVER_FIELD_NUMBER: builtins.int
-    RETIRED_BANKS_FIELD_NUMBER: builtins.int
-    UNTRUSTED_ADDRESSES_FIELD_NUMBER: builtins.int
-    users_digest: builtins.str
+    CHANGES_FIELD_NUMBER: _builtins.int
+    USERS_DIGEST_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_OPENING_FIELD_NUMBER: _builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: _builtins.int
+    RETIRED_BANKS_FIELD_NUMBER: _builtins.int
+    UNTRUSTED_ADDRESSES_FIELD_NUMBER: _builtins.int
+    users_digest: _builtins.str
     """The digest of the last `users.json` that was applied completely. It is empty if there is none."""
-    accounts_opening: builtins.int
+    accounts_opening: _builtins.int
     """The number of accounts that the connected banks have not opened yet. It is reported only in a dry run."""
-    second_approver: builtins.bool
+    second_approver: _builtins.bool
     """True if the cluster requires a second approver after this request."""
-    untrusted_addresses: builtins.int
+    untrusted_addresses: _builtins.int
     """The number of email addresses that await `trust_addresses`."""
-    @property
-    def changes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AppliedChange]:
         """The changes that the call made to banks, providers and settings, or would make in a dry run."""
 
-    @property
-    def notes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Human-readable warnings that explain, for example, why an omitted bank was not removed or why accounts are not
         being opened.
         """
 
-    @property
-    def retired_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def retired_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The banks that have been retired. The gateway ignores a declared bank that has one of these names."""
 
     def __init__(
         self,
         *,
-        changes: collections.abc.Iterable[Global___AppliedChange] | None = ...,
-        users_digest: builtins.str = ...,
-        notes: collections.abc.Iterable[builtins.str] | None = ...,
-        accounts_opening: builtins.int = ...,
-        second_approver: builtins.bool = ...,
-        retired_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        untrusted_addresses: builtins.int = ...,
+        changes: _abc.Iterable[Global___AppliedChange] | None = ...,
+        users_digest: _builtins.str = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
+        accounts_opening: _builtins.int = ...,
+        second_approver: _builtins.bool = ...,
+        retired_banks: _abc.Iterable[_builtins.str] | None = ...,
+        untrusted_addresses: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "untrusted_addresses", b"untrusted_addresses", "users_digest", b"users_digest"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts_opening", b"accounts_opening", "changes", b"changes", "notes", b"notes", "retired_banks", b"retired_banks", "second_approver", b"second_approver", "untrusted_addresses", b"untrusted_addresses", "users_digest", b"users_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApplyBanksResponse: typing_extensions.TypeAlias = ApplyBanksResponse
+Global___ApplyBanksResponse: _TypeAlias = ApplyBanksResponse  # noqa: Y015
 
-@typing.final
-class AddUserRequest(google.protobuf.message.Message):
+@_typing.final
+class AddUserRequest(_message.Message):
     """The request message of `AddUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    PASSWORD_HASH_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    LIMITS_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    MERCHANT_FIELD_NUMBER: builtins.int
-    SUBJECT_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    INVITE_FIELD_NUMBER: builtins.int
-    FLOAT_MINOR_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    CONTACT_FIELD_NUMBER: builtins.int
-    LANGUAGE_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PASSWORD_HASH_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    MERCHANT_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    INVITE_FIELD_NUMBER: _builtins.int
+    FLOAT_MINOR_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    CONTACT_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the new user. Required. It consists of 1 to 64 letters, digits, underscores, hyphens and single
     inner dots, starts with a letter or a digit, and is converted to lower case.
     """
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The role of the new user. Required."""
-    password_hash: builtins.str
+    password_hash: _builtins.str
     """The new user's password, as an Argon2id hash in PHC string format. It is required unless `subject` or `invite`
     is set, and is accepted only with the operator's certificate.
     """
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
-    subject: builtins.str
+    subject: _builtins.str
     """For an operator or an auditor, the value that identifies the user at the OpenID Connect provider for staff.
     Set either this field or `password_hash`.
     """
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """The password of the operator who makes this change at the web console. Leave it empty if that operator logs in
     through an OpenID Connect provider or with a passkey, or if the call uses the operator's certificate.
     """
-    invite: builtins.bool
+    invite: _builtins.bool
     """If true, the response contains an activation link (see `ActivationService`). It cannot be combined with
     `password_hash`.
     """
-    float_minor: builtins.int
+    float_minor: _builtins.int
     """The float to deposit into the account of a new cashier, in minor units. It requires `merchant.is_cashier`,
     `invite` and exactly one account. If the bank declines the deposit, for example because of its ceiling, the
     cashier is still added and invited, and `User.task` reports the decline.
     """
-    display_name: builtins.str
+    display_name: _builtins.str
     """The person's name, given name first, which payers see in a shortened form. Optional. It consists of up to 64
     letters, digits, spaces, hyphens, apostrophes and full stops, and must not be the name of another merchant.
     """
-    contact: builtins.str
+    contact: _builtins.str
     """The person's email address or member number, by which staff tell namesakes apart: up to 200 visible
     characters. Optional. Only staff see it, and it is erased together with the display name.
     """
-    language: builtins.str
+    language: _builtins.str
     """The language of the user's mails, as a tag such as `de`. Optional."""
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """The accounts to open for the user. Each account is opened by a separate transaction, as soon as its bank is
         available.
         """
 
-    @property
+    @_builtins.property
     def limits(self) -> Global___UserLimits:
         """The limits on how much the user may pay. If it is omitted, the cluster's default limits apply."""
 
-    @property
+    @_builtins.property
     def merchant(self) -> Global___Merchant:
         """Registers the new user as a merchant. Optional. Only a customer can be a merchant."""
 
@@ -1056,42 +1119,45 @@ class AddUserRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        password_hash: builtins.str = ...,
-        accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
+        name: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        password_hash: _builtins.str = ...,
+        accounts: _abc.Iterable[Global___UserAccount] | None = ...,
         limits: Global___UserLimits | None = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
         merchant: Global___Merchant | None = ...,
-        subject: builtins.str = ...,
-        operator_password: builtins.str = ...,
-        invite: builtins.bool = ...,
-        float_minor: builtins.int = ...,
-        display_name: builtins.str = ...,
-        contact: builtins.str = ...,
-        language: builtins.str = ...,
+        subject: _builtins.str = ...,
+        operator_password: _builtins.str = ...,
+        invite: _builtins.bool = ...,
+        float_minor: _builtins.int = ...,
+        display_name: _builtins.str = ...,
+        contact: _builtins.str = ...,
+        language: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["limits", b"limits", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "float_minor", b"float_minor", "idempotency_key", b"idempotency_key", "invite", b"invite", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "merchant", b"merchant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "float_minor", b"float_minor", "idempotency_key", b"idempotency_key", "invite", b"invite", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "role", b"role", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AddUserRequest: typing_extensions.TypeAlias = AddUserRequest
+Global___AddUserRequest: _TypeAlias = AddUserRequest  # noqa: Y015
 
-@typing.final
-class AddUserResponse(google.protobuf.message.Message):
+@_typing.final
+class AddUserResponse(_message.Message):
     """The response message of `AddUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    LINK_FIELD_NUMBER: builtins.int
-    @property
+    USER_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def user(self) -> Global___User:
         """The new user."""
 
-    @property
-    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+    @_builtins.property
+    def link(self) -> _activation_pb2.ActivationLink:
         """The activation link that `invite` requested. If the call repeats an idempotency key, it is set only for the
         operator's certificate, and only if the earlier link is unused. The new link then replaces the earlier one.
         """
@@ -1100,116 +1166,119 @@ class AddUserResponse(google.protobuf.message.Message):
         self,
         *,
         user: Global___User | None = ...,
-        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
+        link: _activation_pb2.ActivationLink | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AddUserResponse: typing_extensions.TypeAlias = AddUserResponse
+Global___AddUserResponse: _TypeAlias = AddUserResponse  # noqa: Y015
 
-@typing.final
-class ChangeUserRequest(google.protobuf.message.Message):
+@_typing.final
+class ChangeUserRequest(_message.Message):
     """The request message of `ChangeUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    PASSWORD_HASH_FIELD_NUMBER: builtins.int
-    IS_DISABLED_FIELD_NUMBER: builtins.int
-    LIMITS_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    END_SESSIONS_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    REMOVE_PER_PAYMENT_LIMIT_FIELD_NUMBER: builtins.int
-    REMOVE_PER_DAY_LIMIT_FIELD_NUMBER: builtins.int
-    MERCHANT_FIELD_NUMBER: builtins.int
-    REMOVE_MERCHANT_FIELD_NUMBER: builtins.int
-    SUBJECT_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    KEEP_MANDATES_FIELD_NUMBER: builtins.int
-    REMOVE_PASSKEYS_FIELD_NUMBER: builtins.int
-    INVITE_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    CONTACT_FIELD_NUMBER: builtins.int
-    LANGUAGE_FIELD_NUMBER: builtins.int
-    RESTORE_MAIL_LINKS_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PASSWORD_HASH_FIELD_NUMBER: _builtins.int
+    IS_DISABLED_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    END_SESSIONS_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    REMOVE_PER_PAYMENT_LIMIT_FIELD_NUMBER: _builtins.int
+    REMOVE_PER_DAY_LIMIT_FIELD_NUMBER: _builtins.int
+    MERCHANT_FIELD_NUMBER: _builtins.int
+    REMOVE_MERCHANT_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    KEEP_MANDATES_FIELD_NUMBER: _builtins.int
+    REMOVE_PASSKEYS_FIELD_NUMBER: _builtins.int
+    INVITE_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    CONTACT_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
+    RESTORE_MAIL_LINKS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the user to change. Required."""
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The user's new role. If it is not set, the role is unchanged."""
-    password_hash: builtins.str
+    password_hash: _builtins.str
     """The user's new password, as an Argon2id hash in PHC string format. If it is not set, the password is
     unchanged. It is accepted only with the operator's certificate.
     """
-    is_disabled: builtins.bool
+    is_disabled: _builtins.bool
     """True to disable the user, or false to enable the user. If it is not set, the status is unchanged."""
-    end_sessions: builtins.bool
+    end_sessions: _builtins.bool
     """If true, revokes all of the user's sessions."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
-    remove_per_payment_limit: builtins.bool
+    remove_per_payment_limit: _builtins.bool
     """If true, removes the user's limit on the amount of a single payment."""
-    remove_per_day_limit: builtins.bool
+    remove_per_day_limit: _builtins.bool
     """If true, removes the user's limit on the total paid per day."""
-    remove_merchant: builtins.bool
+    remove_merchant: _builtins.bool
     """If true, removes the user's merchant registration. It cannot be combined with `merchant`."""
-    subject: builtins.str
+    subject: _builtins.str
     """Links an operator or an auditor to this subject at the OpenID Connect provider for staff, and removes the
     user's password and passkeys. An empty string removes the link, after which the user needs a new password. If
     the field is not set, the link is unchanged.
     """
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """The password of the operator who makes this change at the web console. Leave it empty if that operator logs in
     through an OpenID Connect provider or with a passkey, or if the call uses the operator's certificate. It is
     also not needed if the request only disables the user or revokes their sessions.
     """
-    keep_mandates: builtins.bool
+    keep_mandates: _builtins.bool
     """If true, the mandates that the user has granted stay active when `password_hash` sets a new password, or when
     the link from `invite` is used. By default, they are revoked.
     """
-    remove_passkeys: builtins.bool
+    remove_passkeys: _builtins.bool
     """If true, removes all of the user's passkeys. Use it, together with `password_hash`, for a user who has lost
     their passkeys. Without this flag, the gateway refuses to set a password for a user who has a passkey.
     """
-    invite: builtins.bool
+    invite: _builtins.bool
     """If true, the response contains a new activation link (see `ActivationService`), which voids any earlier link.
     The user's credentials remain valid until the link is used. The user must be enabled. It cannot be combined
     with `password_hash`.
     """
-    display_name: builtins.str
+    display_name: _builtins.str
     """The user's new display name (see `AddUserRequest`). An empty string erases the name. If the field is not set,
     the name is unchanged.
     """
-    contact: builtins.str
+    contact: _builtins.str
     """The user's new email address or member number (see `AddUserRequest`). An empty string erases it. If the field
     is not set, the contact is unchanged, unless the request erases the display name, which erases both.
     """
-    language: builtins.str
+    language: _builtins.str
     """The new language of the user's mails (see `AddUserRequest`). If it is not set, the language is unchanged."""
-    restore_mail_links: builtins.bool
+    restore_mail_links: _builtins.bool
     """If true, links are mailed to the user again after `SecureUser` has turned them off."""
-    @property
+    @_builtins.property
     def limits(self) -> Global___UserLimits:
         """The payment limits to set. A limit that is not set here is unchanged. To remove a limit, use
         `remove_per_payment_limit` or `remove_per_day_limit`.
         """
 
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserAccount]:
         """Additional accounts to open for the user. Existing accounts are not affected, but one that its bank has
         refused to open is ordered again, with the new opening balance.
         """
 
-    @property
+    @_builtins.property
     def merchant(self) -> Global___Merchant:
         """Registers the user as a merchant, or replaces all fields of an existing registration. Only a
         customer can be a merchant. A member who has used a mailed link loses her password, passkeys and sessions.
@@ -1220,68 +1289,84 @@ class ChangeUserRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType | None = ...,
-        password_hash: builtins.str | None = ...,
-        is_disabled: builtins.bool | None = ...,
+        name: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType | None = ...,
+        password_hash: _builtins.str | None = ...,
+        is_disabled: _builtins.bool | None = ...,
         limits: Global___UserLimits | None = ...,
-        accounts: collections.abc.Iterable[Global___UserAccount] | None = ...,
-        end_sessions: builtins.bool = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
-        remove_per_payment_limit: builtins.bool = ...,
-        remove_per_day_limit: builtins.bool = ...,
+        accounts: _abc.Iterable[Global___UserAccount] | None = ...,
+        end_sessions: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
+        remove_per_payment_limit: _builtins.bool = ...,
+        remove_per_day_limit: _builtins.bool = ...,
         merchant: Global___Merchant | None = ...,
-        remove_merchant: builtins.bool = ...,
-        subject: builtins.str | None = ...,
-        operator_password: builtins.str = ...,
-        keep_mandates: builtins.bool = ...,
-        remove_passkeys: builtins.bool = ...,
-        invite: builtins.bool = ...,
-        display_name: builtins.str | None = ...,
-        contact: builtins.str | None = ...,
-        language: builtins.str | None = ...,
-        restore_mail_links: builtins.bool = ...,
+        remove_merchant: _builtins.bool = ...,
+        subject: _builtins.str | None = ...,
+        operator_password: _builtins.str = ...,
+        keep_mandates: _builtins.bool = ...,
+        remove_passkeys: _builtins.bool = ...,
+        invite: _builtins.bool = ...,
+        display_name: _builtins.str | None = ...,
+        contact: _builtins.str | None = ...,
+        language: _builtins.str | None = ...,
+        restore_mail_links: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "restore_mail_links", b"restore_mail_links", "role", b"role", "subject", b"subject"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_contact", b"_contact"]) -> typing.Literal["contact"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_display_name", b"_display_name"]) -> typing.Literal["display_name"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_is_disabled", b"_is_disabled"]) -> typing.Literal["is_disabled"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_language", b"_language"]) -> typing.Literal["language"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_password_hash", b"_password_hash"]) -> typing.Literal["password_hash"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_role", b"_role"]) -> typing.Literal["role"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_subject", b"_subject"]) -> typing.Literal["subject"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "contact", b"contact", "display_name", b"display_name", "is_disabled", b"is_disabled", "language", b"language", "limits", b"limits", "merchant", b"merchant", "password_hash", b"password_hash", "role", b"role", "subject", b"subject"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_contact", b"_contact", "_display_name", b"_display_name", "_is_disabled", b"_is_disabled", "_language", b"_language", "_password_hash", b"_password_hash", "_role", b"_role", "_subject", b"_subject", "accounts", b"accounts", "actor", b"actor", "contact", b"contact", "display_name", b"display_name", "end_sessions", b"end_sessions", "idempotency_key", b"idempotency_key", "invite", b"invite", "is_disabled", b"is_disabled", "keep_mandates", b"keep_mandates", "language", b"language", "limits", b"limits", "merchant", b"merchant", "name", b"name", "operator_password", b"operator_password", "password_hash", b"password_hash", "reason", b"reason", "remove_merchant", b"remove_merchant", "remove_passkeys", b"remove_passkeys", "remove_per_day_limit", b"remove_per_day_limit", "remove_per_payment_limit", b"remove_per_payment_limit", "restore_mail_links", b"restore_mail_links", "role", b"role", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__contact: _TypeAlias = _typing.Literal["contact"]  # noqa: Y015
+    _WhichOneofArgType__contact: _TypeAlias = _typing.Literal["_contact", b"_contact"]  # noqa: Y015
+    _WhichOneofReturnType__display_name: _TypeAlias = _typing.Literal["display_name"]  # noqa: Y015
+    _WhichOneofArgType__display_name: _TypeAlias = _typing.Literal["_display_name", b"_display_name"]  # noqa: Y015
+    _WhichOneofReturnType__is_disabled: _TypeAlias = _typing.Literal["is_disabled"]  # noqa: Y015
+    _WhichOneofArgType__is_disabled: _TypeAlias = _typing.Literal["_is_disabled", b"_is_disabled"]  # noqa: Y015
+    _WhichOneofReturnType__language: _TypeAlias = _typing.Literal["language"]  # noqa: Y015
+    _WhichOneofArgType__language: _TypeAlias = _typing.Literal["_language", b"_language"]  # noqa: Y015
+    _WhichOneofReturnType__password_hash: _TypeAlias = _typing.Literal["password_hash"]  # noqa: Y015
+    _WhichOneofArgType__password_hash: _TypeAlias = _typing.Literal["_password_hash", b"_password_hash"]  # noqa: Y015
+    _WhichOneofReturnType__role: _TypeAlias = _typing.Literal["role"]  # noqa: Y015
+    _WhichOneofArgType__role: _TypeAlias = _typing.Literal["_role", b"_role"]  # noqa: Y015
+    _WhichOneofReturnType__subject: _TypeAlias = _typing.Literal["subject"]  # noqa: Y015
+    _WhichOneofArgType__subject: _TypeAlias = _typing.Literal["_subject", b"_subject"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__contact) -> _WhichOneofReturnType__contact | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__display_name) -> _WhichOneofReturnType__display_name | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__is_disabled) -> _WhichOneofReturnType__is_disabled | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__language) -> _WhichOneofReturnType__language | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__password_hash) -> _WhichOneofReturnType__password_hash | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__role) -> _WhichOneofReturnType__role | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__subject) -> _WhichOneofReturnType__subject | None: ...
 
-Global___ChangeUserRequest: typing_extensions.TypeAlias = ChangeUserRequest
+Global___ChangeUserRequest: _TypeAlias = ChangeUserRequest  # noqa: Y015
 
-@typing.final
-class ChangeUserResponse(google.protobuf.message.Message):
+@_typing.final
+class ChangeUserResponse(_message.Message):
     """The response message of `ChangeUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    REVOKED_MANDATES_FIELD_NUMBER: builtins.int
-    LINK_FIELD_NUMBER: builtins.int
-    @property
+    USER_FIELD_NUMBER: _builtins.int
+    REVOKED_MANDATES_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def user(self) -> Global___User:
         """The user after the change."""
 
-    @property
-    def revoked_mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]:
+    @_builtins.property
+    def revoked_mandates(self) -> _containers.RepeatedCompositeFieldContainer[_checkout_pb2.Mandate]:
         """The mandates that this call revoked because it set a new password."""
 
-    @property
-    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+    @_builtins.property
+    def link(self) -> _activation_pb2.ActivationLink:
         """The activation link that `invite` requested. If the call repeats an idempotency key, it is set only for the
         operator's certificate, and only if the earlier link is unused. The new link then replaces the earlier one.
         """
@@ -1290,264 +1375,290 @@ class ChangeUserResponse(google.protobuf.message.Message):
         self,
         *,
         user: Global___User | None = ...,
-        revoked_mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
-        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
+        revoked_mandates: _abc.Iterable[_checkout_pb2.Mandate] | None = ...,
+        link: _activation_pb2.ActivationLink | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["link", b"link", "revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "revoked_mandates", b"revoked_mandates", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChangeUserResponse: typing_extensions.TypeAlias = ChangeUserResponse
+Global___ChangeUserResponse: _TypeAlias = ChangeUserResponse  # noqa: Y015
 
-@typing.final
-class SecureUserRequest(google.protobuf.message.Message):
+@_typing.final
+class SecureUserRequest(_message.Message):
     """The request message of `SecureUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    INVITE_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    INVITE_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the user whose credentials were stolen. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """An optional idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value."""
-    invite: builtins.bool
+    invite: _builtins.bool
     """If true, the user is enabled afterwards, and the response contains an activation link. It requires
     `idempotency_key`, and a customer who does not log in through an OpenID Connect provider.
     """
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """With `invite`, the password of the operator who makes this change (see `AddUserRequest`)."""
     def _unary_response(self) -> SecureUserResponse: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
-        invite: builtins.bool = ...,
-        operator_password: builtins.str = ...,
+        name: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
+        invite: _builtins.bool = ...,
+        operator_password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "invite", b"invite", "name", b"name", "operator_password", b"operator_password", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "invite", b"invite", "name", b"name", "operator_password", b"operator_password", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SecureUserRequest: typing_extensions.TypeAlias = SecureUserRequest
+Global___SecureUserRequest: _TypeAlias = SecureUserRequest  # noqa: Y015
 
-@typing.final
-class SecureUserResponse(google.protobuf.message.Message):
+@_typing.final
+class SecureUserResponse(_message.Message):
     """A report of what one call of `SecureUser` revoked. It does not include anything that an earlier call had already
     revoked.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    ENDED_SESSIONS_FIELD_NUMBER: builtins.int
-    ENDED_API_KEY_IDS_FIELD_NUMBER: builtins.int
-    REVOKED_MANDATES_FIELD_NUMBER: builtins.int
-    CANCELLED_REQUESTS_FIELD_NUMBER: builtins.int
-    OPEN_AUTHORIZATIONS_FIELD_NUMBER: builtins.int
-    LINK_FIELD_NUMBER: builtins.int
-    ended_sessions: builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    ENDED_SESSIONS_FIELD_NUMBER: _builtins.int
+    ENDED_API_KEY_IDS_FIELD_NUMBER: _builtins.int
+    REVOKED_MANDATES_FIELD_NUMBER: _builtins.int
+    CANCELLED_REQUESTS_FIELD_NUMBER: _builtins.int
+    OPEN_AUTHORIZATIONS_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    ended_sessions: _builtins.int
     """The number of sessions that were revoked."""
-    cancelled_requests: builtins.int
+    cancelled_requests: _builtins.int
     """The number of open payment requests that were cancelled."""
-    @property
+    @_builtins.property
     def user(self) -> Global___User:
         """The user after the change."""
 
-    @property
-    def ended_api_key_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def ended_api_key_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of the API keys that were invalidated."""
 
-    @property
-    def revoked_mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]:
+    @_builtins.property
+    def revoked_mandates(self) -> _containers.RepeatedCompositeFieldContainer[_checkout_pb2.Mandate]:
         """The mandates that were revoked."""
 
-    @property
-    def open_authorizations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Payment]:
+    @_builtins.property
+    def open_authorizations(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.Payment]:
         """The authorizations that still reserve money in the user's accounts. Their payees can still capture them,
         unless an operator voids them with `AccountService.VoidAuthorization`.
         """
 
-    @property
-    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+    @_builtins.property
+    def link(self) -> _activation_pb2.ActivationLink:
         """The activation link that `invite` requested. It is not set if an earlier call has already created the link."""
 
     def __init__(
         self,
         *,
         user: Global___User | None = ...,
-        ended_sessions: builtins.int = ...,
-        ended_api_key_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        revoked_mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
-        cancelled_requests: builtins.int = ...,
-        open_authorizations: collections.abc.Iterable[interbank.v1.payment_pb2.Payment] | None = ...,
-        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
+        ended_sessions: _builtins.int = ...,
+        ended_api_key_ids: _abc.Iterable[_builtins.str] | None = ...,
+        revoked_mandates: _abc.Iterable[_checkout_pb2.Mandate] | None = ...,
+        cancelled_requests: _builtins.int = ...,
+        open_authorizations: _abc.Iterable[_payment_pb2.Payment] | None = ...,
+        link: _activation_pb2.ActivationLink | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["link", b"link", "user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cancelled_requests", b"cancelled_requests", "ended_api_key_ids", b"ended_api_key_ids", "ended_sessions", b"ended_sessions", "link", b"link", "open_authorizations", b"open_authorizations", "revoked_mandates", b"revoked_mandates", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_requests", b"cancelled_requests", "ended_api_key_ids", b"ended_api_key_ids", "ended_sessions", b"ended_sessions", "link", b"link", "open_authorizations", b"open_authorizations", "revoked_mandates", b"revoked_mandates", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SecureUserResponse: typing_extensions.TypeAlias = SecureUserResponse
+Global___SecureUserResponse: _TypeAlias = SecureUserResponse  # noqa: Y015
 
-@typing.final
-class OffboardUserRequest(google.protobuf.message.Message):
+@_typing.final
+class OffboardUserRequest(_message.Message):
     """The request message of `OffboardUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Balance(google.protobuf.message.Message):
+    @_typing.final
+    class Balance(_message.Message):
         """The balance that the operator has seen in one of the user's accounts."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        BANK_FIELD_NUMBER: builtins.int
-        AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-        bank: builtins.str
+        BANK_FIELD_NUMBER: _builtins.int
+        AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+        bank: _builtins.str
         """The name of the bank that holds the account."""
-        amount_minor: builtins.int
+        amount_minor: _builtins.int
         """The account's whole balance, in minor units. Exactly this amount is withdrawn."""
         def __init__(
             self,
             *,
-            bank: builtins.str = ...,
-            amount_minor: builtins.int = ...,
+            bank: _builtins.str = ...,
+            amount_minor: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "bank", b"bank"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "bank", b"bank"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    BALANCES_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    BALANCES_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the customer who leaves. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """An idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value. Required."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN to which the balances are paid out. If it is empty, the user's own payout destination is used."""
-    holder: builtins.str
+    holder: _builtins.str
     """The name of the holder of `iban`. Required with `iban`."""
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """With `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
         """The balance of each account that is not closed yet."""
 
     def _unary_response(self) -> OffboardUserResponse: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        balances: collections.abc.Iterable[Global___OffboardUserRequest.Balance] | None = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
-        iban: builtins.str = ...,
-        holder: builtins.str = ...,
-        operator_password: builtins.str = ...,
+        name: _builtins.str = ...,
+        balances: _abc.Iterable[Global___OffboardUserRequest.Balance] | None = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        holder: _builtins.str = ...,
+        operator_password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "balances", b"balances", "holder", b"holder", "iban", b"iban", "idempotency_key", b"idempotency_key", "name", b"name", "operator_password", b"operator_password", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "balances", b"balances", "holder", b"holder", "iban", b"iban", "idempotency_key", b"idempotency_key", "name", b"name", "operator_password", b"operator_password", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___OffboardUserRequest: typing_extensions.TypeAlias = OffboardUserRequest
+Global___OffboardUserRequest: _TypeAlias = OffboardUserRequest  # noqa: Y015
 
-@typing.final
-class Leaver(google.protobuf.message.Message):
+@_typing.final
+class Leaver(_message.Message):
     """A member who leaves."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    BALANCES_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    BALANCES_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The member's user name. Required."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN to which the balances are paid out. If it is empty, the member's own payout destination is used."""
-    holder: builtins.str
+    holder: _builtins.str
     """The name of the holder of `iban`. Required with `iban`."""
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffboardUserRequest.Balance]:
         """The balance of each account that is not closed yet."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        balances: collections.abc.Iterable[Global___OffboardUserRequest.Balance] | None = ...,
-        iban: builtins.str = ...,
-        holder: builtins.str = ...,
+        name: _builtins.str = ...,
+        balances: _abc.Iterable[Global___OffboardUserRequest.Balance] | None = ...,
+        iban: _builtins.str = ...,
+        holder: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "holder", b"holder", "iban", b"iban", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "holder", b"holder", "iban", b"iban", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Leaver: typing_extensions.TypeAlias = Leaver
+Global___Leaver: _TypeAlias = Leaver  # noqa: Y015
 
-@typing.final
-class PreviewOffboardingRequest(google.protobuf.message.Message):
+@_typing.final
+class PreviewOffboardingRequest(_message.Message):
     """The request message of `PreviewOffboarding`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEAVERS_FIELD_NUMBER: builtins.int
-    @property
-    def leavers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Leaver]:
+    LEAVERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def leavers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Leaver]:
         """The members, each of whom may appear once. Their `balances` are ignored."""
 
     def _unary_response(self) -> PreviewOffboardingResponse: ...
     def __init__(
         self,
         *,
-        leavers: collections.abc.Iterable[Global___Leaver] | None = ...,
+        leavers: _abc.Iterable[Global___Leaver] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leavers", b"leavers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leavers", b"leavers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewOffboardingRequest: typing_extensions.TypeAlias = PreviewOffboardingRequest
+Global___PreviewOffboardingRequest: _TypeAlias = PreviewOffboardingRequest  # noqa: Y015
 
-@typing.final
-class PreviewOffboardingResponse(google.protobuf.message.Message):
+@_typing.final
+class PreviewOffboardingResponse(_message.Message):
     """The response message of `PreviewOffboarding`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Row(google.protobuf.message.Message):
+    @_typing.final
+    class Row(_message.Message):
         """What would happen to one member."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        LEAVER_FIELD_NUMBER: builtins.int
-        DISPLAY_NAME_FIELD_NUMBER: builtins.int
-        DESTINATION_FIELD_NUMBER: builtins.int
-        OBSTACLE_FIELD_NUMBER: builtins.int
-        HAS_LEFT_FIELD_NUMBER: builtins.int
-        display_name: builtins.str
+        LEAVER_FIELD_NUMBER: _builtins.int
+        DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+        DESTINATION_FIELD_NUMBER: _builtins.int
+        OBSTACLE_FIELD_NUMBER: _builtins.int
+        HAS_LEFT_FIELD_NUMBER: _builtins.int
+        display_name: _builtins.str
         """The member's display name, if she has one."""
-        destination: builtins.str
+        destination: _builtins.str
         """Where the money would be paid, in words."""
-        obstacle: builtins.str
+        obstacle: _builtins.str
         """Why the member cannot leave, in words. It is empty if she can."""
-        has_left: builtins.bool
+        has_left: _builtins.bool
         """True if the only obstacle is that the member has already left."""
-        @property
+        @_builtins.property
         def leaver(self) -> Global___Leaver:
             """The member with her current balances, as `OffboardUsers` takes her."""
 
@@ -1555,322 +1666,363 @@ class PreviewOffboardingResponse(google.protobuf.message.Message):
             self,
             *,
             leaver: Global___Leaver | None = ...,
-            display_name: builtins.str = ...,
-            destination: builtins.str = ...,
-            obstacle: builtins.str = ...,
-            has_left: builtins.bool = ...,
+            display_name: _builtins.str = ...,
+            destination: _builtins.str = ...,
+            obstacle: _builtins.str = ...,
+            has_left: _builtins.bool = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["leaver", b"leaver"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["destination", b"destination", "display_name", b"display_name", "has_left", b"has_left", "leaver", b"leaver", "obstacle", b"obstacle"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["leaver", b"leaver"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "display_name", b"display_name", "has_left", b"has_left", "leaver", b"leaver", "obstacle", b"obstacle"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ROWS_FIELD_NUMBER: builtins.int
-    @property
-    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PreviewOffboardingResponse.Row]:
+    ROWS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___PreviewOffboardingResponse.Row]:
         """One row for each member, in the order of the request."""
 
     def __init__(
         self,
         *,
-        rows: collections.abc.Iterable[Global___PreviewOffboardingResponse.Row] | None = ...,
+        rows: _abc.Iterable[Global___PreviewOffboardingResponse.Row] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["rows", b"rows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewOffboardingResponse: typing_extensions.TypeAlias = PreviewOffboardingResponse
+Global___PreviewOffboardingResponse: _TypeAlias = PreviewOffboardingResponse  # noqa: Y015
 
-@typing.final
-class OffboardUsersRequest(google.protobuf.message.Message):
+@_typing.final
+class OffboardUsersRequest(_message.Message):
     """The request message of `OffboardUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEAVERS_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    actor: builtins.str
+    LEAVERS_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
     """The user name of the person who makes this change (see `OffboardUserRequest`)."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """An idempotency key of up to 64 printable ASCII characters (see `AdminService`). Use a random value. Required."""
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """If a member has an `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
-    @property
-    def leavers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Leaver]:
+    @_builtins.property
+    def leavers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Leaver]:
         """The members who leave, each of whom may appear once. Required."""
 
     def _unary_response(self) -> OffboardUsersResponse: ...
     def __init__(
         self,
         *,
-        leavers: collections.abc.Iterable[Global___Leaver] | None = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
-        operator_password: builtins.str = ...,
+        leavers: _abc.Iterable[Global___Leaver] | None = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
+        operator_password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "leavers", b"leavers", "operator_password", b"operator_password", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "idempotency_key", b"idempotency_key", "leavers", b"leavers", "operator_password", b"operator_password", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___OffboardUsersRequest: typing_extensions.TypeAlias = OffboardUsersRequest
+Global___OffboardUsersRequest: _TypeAlias = OffboardUsersRequest  # noqa: Y015
 
-@typing.final
-class OffboardUsersResponse(google.protobuf.message.Message):
+@_typing.final
+class OffboardUsersResponse(_message.Message):
     """The response message of `OffboardUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class LeftOut(google.protobuf.message.Message):
+    @_typing.final
+    class LeftOut(_message.Message):
         """A member who has not left."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        NAME_FIELD_NUMBER: builtins.int
-        OBSTACLE_FIELD_NUMBER: builtins.int
-        name: builtins.str
+        NAME_FIELD_NUMBER: _builtins.int
+        OBSTACLE_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
         """The member's user name."""
-        obstacle: builtins.str
+        obstacle: _builtins.str
         """Why the member has not left, in words."""
         def __init__(
             self,
             *,
-            name: builtins.str = ...,
-            obstacle: builtins.str = ...,
+            name: _builtins.str = ...,
+            obstacle: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["name", b"name", "obstacle", b"obstacle"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "obstacle", b"obstacle"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    LEFT_OUT_FIELD_NUMBER: builtins.int
-    @property
-    def left_out(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OffboardUsersResponse.LeftOut]:
+    LEFT_OUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def left_out(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffboardUsersResponse.LeftOut]:
         """The members who have not left, in the order of the request. All others have left."""
 
     def __init__(
         self,
         *,
-        left_out: collections.abc.Iterable[Global___OffboardUsersResponse.LeftOut] | None = ...,
+        left_out: _abc.Iterable[Global___OffboardUsersResponse.LeftOut] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["left_out", b"left_out"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_out", b"left_out"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___OffboardUsersResponse: typing_extensions.TypeAlias = OffboardUsersResponse
+Global___OffboardUsersResponse: _TypeAlias = OffboardUsersResponse  # noqa: Y015
 
-@typing.final
-class ImportedMember(google.protobuf.message.Message):
+@_typing.final
+class ImportedMember(_message.Message):
     """One row of a list of members to import."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    OPENING_MINOR_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    CONTACT_FIELD_NUMBER: builtins.int
-    LANGUAGE_FIELD_NUMBER: builtins.int
-    LINK_KEY_FIELD_NUMBER: builtins.int
-    PROPOSED_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    OPENING_MINOR_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    CONTACT_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
+    LINK_KEY_FIELD_NUMBER: _builtins.int
+    PROPOSED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The member's user name. Required."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank at which the member has her account. Required."""
-    opening_minor: builtins.int
+    opening_minor: _builtins.int
     """The opening balance, in minor units."""
-    display_name: builtins.str
+    display_name: _builtins.str
     """The member's display name (see `AddUserRequest`)."""
-    contact: builtins.str
+    contact: _builtins.str
     """The member's email address, her member number, or both, separated by a comma and a space."""
-    language: builtins.str
+    language: _builtins.str
     """The language of a new member's mail, such as `de`."""
-    link_key: builtins.str
+    link_key: _builtins.str
     """Asks for an activation link if the member's invitation is not mailed. Use a random value of up to 64 printable
     ASCII characters. A repeat with the same value replaces that link, unless the user has changed since. Only the
     operator's certificate may set this field.
     """
-    @property
+    @_builtins.property
     def proposed(self) -> Global___ImportVerdict:
         """What the approver was told about this member. The gateway fills it in, and ignores the caller's value."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        bank: builtins.str = ...,
-        opening_minor: builtins.int = ...,
-        display_name: builtins.str = ...,
-        contact: builtins.str = ...,
-        language: builtins.str = ...,
-        link_key: builtins.str = ...,
+        name: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        opening_minor: _builtins.int = ...,
+        display_name: _builtins.str = ...,
+        contact: _builtins.str = ...,
+        language: _builtins.str = ...,
+        link_key: _builtins.str = ...,
         proposed: Global___ImportVerdict | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["proposed", b"proposed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "contact", b"contact", "display_name", b"display_name", "language", b"language", "link_key", b"link_key", "name", b"name", "opening_minor", b"opening_minor", "proposed", b"proposed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proposed", b"proposed"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "contact", b"contact", "display_name", b"display_name", "language", b"language", "link_key", b"link_key", "name", b"name", "opening_minor", b"opening_minor", "proposed", b"proposed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportedMember: typing_extensions.TypeAlias = ImportedMember
+Global___ImportedMember: _TypeAlias = ImportedMember  # noqa: Y015
 
-@typing.final
-class ImportVerdict(google.protobuf.message.Message):
+@_typing.final
+class ImportVerdict(_message.Message):
     """What happens to one member of an import."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OUTCOME_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    GETS_CONTACT_FIELD_NUMBER: builtins.int
-    IS_MAILED_FIELD_NUMBER: builtins.int
-    SHARES_ADDRESS_FIELD_NUMBER: builtins.int
-    LINK_FIELD_NUMBER: builtins.int
-    CONTACT_VERSION_FIELD_NUMBER: builtins.int
-    ACCOUNT_REFUSAL_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    GETS_CONTACT_FIELD_NUMBER: _builtins.int
+    IS_MAILED_FIELD_NUMBER: _builtins.int
+    SHARES_ADDRESS_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    CONTACT_VERSION_FIELD_NUMBER: _builtins.int
+    ACCOUNT_REFUSAL_FIELD_NUMBER: _builtins.int
     outcome: Global___ImportOutcome.ValueType
     """Whether the member is added, skipped, invited again or refused."""
-    error: builtins.str
+    error: _builtins.str
     """Why the row is refused, in words."""
-    gets_contact: builtins.bool
+    gets_contact: _builtins.bool
     """True if an existing member receives the row's contact."""
-    is_mailed: builtins.bool
+    is_mailed: _builtins.bool
     """True if the member's invitation is mailed."""
-    shares_address: builtins.bool
+    shares_address: _builtins.bool
     """True if the row sets an email address that another row or another user also has. `ImportUsers` omits it."""
-    contact_version: builtins.int
+    contact_version: _builtins.int
     """With `gets_contact`, a number that changes with the member's present contact. A proposal sets no contact that
     has changed since it was made.
     """
-    account_refusal: builtins.str
+    account_refusal: _builtins.str
     """Why the bank refuses to open a new member's account, in words, or else empty. In a preview, it is a prediction
     from the bank's ceiling. The member is added nevertheless, and `ChangeUser` can order her account again.
     """
-    @property
-    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+    @_builtins.property
+    def link(self) -> _activation_pb2.ActivationLink:
         """The link that `ImportUsers` has created for a `link_key`."""
 
     def __init__(
         self,
         *,
         outcome: Global___ImportOutcome.ValueType = ...,
-        error: builtins.str = ...,
-        gets_contact: builtins.bool = ...,
-        is_mailed: builtins.bool = ...,
-        shares_address: builtins.bool = ...,
-        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
-        contact_version: builtins.int = ...,
-        account_refusal: builtins.str = ...,
+        error: _builtins.str = ...,
+        gets_contact: _builtins.bool = ...,
+        is_mailed: _builtins.bool = ...,
+        shares_address: _builtins.bool = ...,
+        link: _activation_pb2.ActivationLink | None = ...,
+        contact_version: _builtins.int = ...,
+        account_refusal: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["link", b"link"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account_refusal", b"account_refusal", "contact_version", b"contact_version", "error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["link", b"link"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_refusal", b"account_refusal", "contact_version", b"contact_version", "error", b"error", "gets_contact", b"gets_contact", "is_mailed", b"is_mailed", "link", b"link", "outcome", b"outcome", "shares_address", b"shares_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportVerdict: typing_extensions.TypeAlias = ImportVerdict
+Global___ImportVerdict: _TypeAlias = ImportVerdict  # noqa: Y015
 
-@typing.final
-class PreviewUserImportRequest(google.protobuf.message.Message):
+@_typing.final
+class PreviewUserImportRequest(_message.Message):
     """The request message of `PreviewUserImport`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBERS_FIELD_NUMBER: builtins.int
-    RENEW_FIELD_NUMBER: builtins.int
-    renew: builtins.bool
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
+    renew: _builtins.bool
     """As in `ImportUsersRequest`."""
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
         """The members, each of whom may appear once. Required."""
 
     def _unary_response(self) -> PreviewUserImportResponse: ...
     def __init__(
         self,
         *,
-        members: collections.abc.Iterable[Global___ImportedMember] | None = ...,
-        renew: builtins.bool = ...,
+        members: _abc.Iterable[Global___ImportedMember] | None = ...,
+        renew: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["members", b"members", "renew", b"renew"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "renew", b"renew"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewUserImportRequest: typing_extensions.TypeAlias = PreviewUserImportRequest
+Global___PreviewUserImportRequest: _TypeAlias = PreviewUserImportRequest  # noqa: Y015
 
-@typing.final
-class PreviewUserImportResponse(google.protobuf.message.Message):
+@_typing.final
+class PreviewUserImportResponse(_message.Message):
     """The response message of `PreviewUserImport`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERDICTS_FIELD_NUMBER: builtins.int
-    @property
-    def verdicts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportVerdict]:
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportVerdict]:
         """One verdict for each member, in the order of the request."""
 
     def __init__(
         self,
         *,
-        verdicts: collections.abc.Iterable[Global___ImportVerdict] | None = ...,
+        verdicts: _abc.Iterable[Global___ImportVerdict] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["verdicts", b"verdicts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewUserImportResponse: typing_extensions.TypeAlias = PreviewUserImportResponse
+Global___PreviewUserImportResponse: _TypeAlias = PreviewUserImportResponse  # noqa: Y015
 
-@typing.final
-class ImportUsersRequest(google.protobuf.message.Message):
+@_typing.final
+class ImportUsersRequest(_message.Message):
     """The request message of `ImportUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBERS_FIELD_NUMBER: builtins.int
-    RENEW_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    renew: builtins.bool
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    RENEW_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    renew: _builtins.bool
     """Whether to invite the members who have neither a credential nor a valid invitation. Only the operator's
     certificate may set this field.
     """
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change (see `AddUserRequest`)."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """The password of the operator who makes this change (see `AddUserRequest`)."""
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportedMember]:
         """The members, each of whom may appear once. Required."""
 
     def _unary_response(self) -> ImportUsersResponse: ...
     def __init__(
         self,
         *,
-        members: collections.abc.Iterable[Global___ImportedMember] | None = ...,
-        renew: builtins.bool = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        operator_password: builtins.str = ...,
+        members: _abc.Iterable[Global___ImportedMember] | None = ...,
+        renew: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        operator_password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "members", b"members", "operator_password", b"operator_password", "reason", b"reason", "renew", b"renew"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "members", b"members", "operator_password", b"operator_password", "reason", b"reason", "renew", b"renew"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportUsersRequest: typing_extensions.TypeAlias = ImportUsersRequest
+Global___ImportUsersRequest: _TypeAlias = ImportUsersRequest  # noqa: Y015
 
-@typing.final
-class ImportUsersResponse(google.protobuf.message.Message):
+@_typing.final
+class ImportUsersResponse(_message.Message):
     """The response message of `ImportUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERDICTS_FIELD_NUMBER: builtins.int
-    @property
-    def verdicts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ImportVerdict]:
+    VERDICTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportVerdict]:
         """One verdict for each member, in the order of the request."""
 
     def __init__(
         self,
         *,
-        verdicts: collections.abc.Iterable[Global___ImportVerdict] | None = ...,
+        verdicts: _abc.Iterable[Global___ImportVerdict] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["verdicts", b"verdicts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["verdicts", b"verdicts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportUsersResponse: typing_extensions.TypeAlias = ImportUsersResponse
+Global___ImportUsersResponse: _TypeAlias = ImportUsersResponse  # noqa: Y015
 
-@typing.final
-class OffboardUserResponse(google.protobuf.message.Message):
+@_typing.final
+class OffboardUserResponse(_message.Message):
     """The response message of `OffboardUser`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    @property
+    USER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def user(self) -> Global___User:
         """The user after the change."""
 
@@ -1879,166 +2031,184 @@ class OffboardUserResponse(google.protobuf.message.Message):
         *,
         user: Global___User | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["user", b"user"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___OffboardUserResponse: typing_extensions.TypeAlias = OffboardUserResponse
+Global___OffboardUserResponse: _TypeAlias = OffboardUserResponse  # noqa: Y015
 
-@typing.final
-class ListUserMandatesRequest(google.protobuf.message.Message):
+@_typing.final
+class ListUserMandatesRequest(_message.Message):
     """The request message of `ListUserMandates`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the user whose mandates to list. Required."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """The maximum number of mandates to return. The default is 20, and values above 500 are treated as 500."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     def _unary_response(self) -> ListUserMandatesResponse: ...
     def _paged_response(self) -> ListUserMandatesResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        user: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUserMandatesRequest: typing_extensions.TypeAlias = ListUserMandatesRequest
+Global___ListUserMandatesRequest: _TypeAlias = ListUserMandatesRequest  # noqa: Y015
 
-@typing.final
-class ListUserMandatesResponse(google.protobuf.message.Message):
+@_typing.final
+class ListUserMandatesResponse(_message.Message):
     """The response message of `ListUserMandates`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    MANDATES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.checkout_pb2.Mandate]:
+    @_builtins.property
+    def mandates(self) -> _containers.RepeatedCompositeFieldContainer[_checkout_pb2.Mandate]:
         """The mandates on this page, newest first."""
 
     def __init__(
         self,
         *,
-        mandates: collections.abc.Iterable[interbank.v1.checkout_pb2.Mandate] | None = ...,
-        next_page_token: builtins.str = ...,
+        mandates: _abc.Iterable[_checkout_pb2.Mandate] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["mandates", b"mandates", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandates", b"mandates", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUserMandatesResponse: typing_extensions.TypeAlias = ListUserMandatesResponse
+Global___ListUserMandatesResponse: _TypeAlias = ListUserMandatesResponse  # noqa: Y015
 
-@typing.final
-class RevokeUserMandateRequest(google.protobuf.message.Message):
+@_typing.final
+class RevokeUserMandateRequest(_message.Message):
     """The request message of `RevokeUserMandate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The user name of the mandate's payer or merchant. Required."""
-    mandate_id: builtins.str
+    mandate_id: _builtins.str
     """The ID of the mandate to revoke. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     def _unary_response(self) -> RevokeUserMandateResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        mandate_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        user: _builtins.str = ...,
+        mandate_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "mandate_id", b"mandate_id", "reason", b"reason", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "mandate_id", b"mandate_id", "reason", b"reason", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeUserMandateRequest: typing_extensions.TypeAlias = RevokeUserMandateRequest
+Global___RevokeUserMandateRequest: _TypeAlias = RevokeUserMandateRequest  # noqa: Y015
 
-@typing.final
-class RevokeUserMandateResponse(google.protobuf.message.Message):
+@_typing.final
+class RevokeUserMandateResponse(_message.Message):
     """The response message of `RevokeUserMandate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATE_FIELD_NUMBER: builtins.int
-    @property
-    def mandate(self) -> interbank.v1.checkout_pb2.Mandate:
+    MANDATE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def mandate(self) -> _checkout_pb2.Mandate:
         """The mandate after the revocation."""
 
     def __init__(
         self,
         *,
-        mandate: interbank.v1.checkout_pb2.Mandate | None = ...,
+        mandate: _checkout_pb2.Mandate | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["mandate", b"mandate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeUserMandateResponse: typing_extensions.TypeAlias = RevokeUserMandateResponse
+Global___RevokeUserMandateResponse: _TypeAlias = RevokeUserMandateResponse  # noqa: Y015
 
-@typing.final
-class ListUsersRequest(google.protobuf.message.Message):
+@_typing.final
+class ListUsersRequest(_message.Message):
     """The request message of `ListUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SEARCH_FIELD_NUMBER: builtins.int
-    NAMES_FIELD_NUMBER: builtins.int
-    ONLY_OWED_FIELD_NUMBER: builtins.int
-    ONLY_REJECTED_FIELD_NUMBER: builtins.int
-    ONLY_STAFF_FIELD_NUMBER: builtins.int
-    ONLY_UNUSABLE_PASSKEYS_FIELD_NUMBER: builtins.int
-    USABLE_HOSTS_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    ONLY_OWED_FIELD_NUMBER: _builtins.int
+    ONLY_REJECTED_FIELD_NUMBER: _builtins.int
+    ONLY_STAFF_FIELD_NUMBER: _builtins.int
+    ONLY_UNUSABLE_PASSKEYS_FIELD_NUMBER: _builtins.int
+    USABLE_HOSTS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """If set, only users whose names start with this text are returned."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """The maximum number of users to return. The default and the maximum are both 500."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
-    search: builtins.str
+    search: _builtins.str
     """If set, only users whose user name, display name, merchant name or contact contain every word of this text
     are returned. Case, accents and the order of the words are ignored. The text can have up to 200 characters. A
     search of very many users can return a short or empty page that is not the last.
     """
-    only_owed: builtins.bool
+    only_owed: _builtins.bool
     """If true, only users whose `owed_minor` is above zero are returned. A page that is not the last can be short or
     empty.
     """
-    only_rejected: builtins.bool
+    only_rejected: _builtins.bool
     """If true, only users whose `mail_state` is `MAIL_STATE_REJECTED` are returned. It can be combined only with
     `page_size` and `page_token`. A page that is not the last can be short or empty.
     """
-    only_staff: builtins.bool
+    only_staff: _builtins.bool
     """If true, only operators and auditors are returned. A page that is not the last can be short or empty."""
-    only_unusable_passkeys: builtins.bool
+    only_unusable_passkeys: _builtins.bool
     """If true, only users who have passkeys, but none for one of the `usable_hosts`, are returned. A page that is not
     the last can be short or empty.
     """
-    @property
-    def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If set, only the users who have these user names are returned, in one page. The list can contain up to 500
         names, and cannot be combined with another field.
         """
 
-    @property
-    def usable_hosts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def usable_hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The host names for `only_unusable_passkeys`."""
 
     def _unary_response(self) -> ListUsersResponse: ...
@@ -2046,217 +2216,253 @@ class ListUsersRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        search: builtins.str = ...,
-        names: collections.abc.Iterable[builtins.str] | None = ...,
-        only_owed: builtins.bool = ...,
-        only_rejected: builtins.bool = ...,
-        only_staff: builtins.bool = ...,
-        only_unusable_passkeys: builtins.bool = ...,
-        usable_hosts: collections.abc.Iterable[builtins.str] | None = ...,
+        prefix: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        search: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        only_owed: _builtins.bool = ...,
+        only_rejected: _builtins.bool = ...,
+        only_staff: _builtins.bool = ...,
+        only_unusable_passkeys: _builtins.bool = ...,
+        usable_hosts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["names", b"names", "only_owed", b"only_owed", "only_rejected", b"only_rejected", "only_staff", b"only_staff", "only_unusable_passkeys", b"only_unusable_passkeys", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search", "usable_hosts", b"usable_hosts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names", "only_owed", b"only_owed", "only_rejected", b"only_rejected", "only_staff", b"only_staff", "only_unusable_passkeys", b"only_unusable_passkeys", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "search", b"search", "usable_hosts", b"usable_hosts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUsersRequest: typing_extensions.TypeAlias = ListUsersRequest
+Global___ListUsersRequest: _TypeAlias = ListUsersRequest  # noqa: Y015
 
-@typing.final
-class ListUsersResponse(google.protobuf.message.Message):
+@_typing.final
+class ListUsersResponse(_message.Message):
     """The response message of `ListUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USERS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    USERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def users(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___User]:
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___User]:
         """The users on this page, ordered by name."""
 
     def __init__(
         self,
         *,
-        users: collections.abc.Iterable[Global___User] | None = ...,
-        next_page_token: builtins.str = ...,
+        users: _abc.Iterable[Global___User] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "users", b"users"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUsersResponse: typing_extensions.TypeAlias = ListUsersResponse
+Global___ListUsersResponse: _TypeAlias = ListUsersResponse  # noqa: Y015
 
-@typing.final
-class MatchUsersRequest(google.protobuf.message.Message):
+@_typing.final
+class MatchUsersRequest(_message.Message):
     """The request message of `MatchUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Candidate(google.protobuf.message.Message):
+    @_typing.final
+    class Candidate(_message.Message):
         """A user name and the password hash that the caller expects that user to have."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        NAME_FIELD_NUMBER: builtins.int
-        PASSWORD_DIGEST_FIELD_NUMBER: builtins.int
-        name: builtins.str
+        NAME_FIELD_NUMBER: _builtins.int
+        PASSWORD_DIGEST_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
         """The name of the user to check."""
-        password_digest: builtins.str
+        password_digest: _builtins.str
         """The first 32 hexadecimal digits of the SHA-256 hash of the expected password hash."""
         def __init__(
             self,
             *,
-            name: builtins.str = ...,
-            password_digest: builtins.str = ...,
+            name: _builtins.str = ...,
+            password_digest: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["name", b"name", "password_digest", b"password_digest"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "password_digest", b"password_digest"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CANDIDATES_FIELD_NUMBER: builtins.int
-    @property
-    def candidates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___MatchUsersRequest.Candidate]:
+    CANDIDATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def candidates(self) -> _containers.RepeatedCompositeFieldContainer[Global___MatchUsersRequest.Candidate]:
         """The users to check, up to 500."""
 
     def _unary_response(self) -> MatchUsersResponse: ...
     def __init__(
         self,
         *,
-        candidates: collections.abc.Iterable[Global___MatchUsersRequest.Candidate] | None = ...,
+        candidates: _abc.Iterable[Global___MatchUsersRequest.Candidate] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["candidates", b"candidates"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["candidates", b"candidates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MatchUsersRequest: typing_extensions.TypeAlias = MatchUsersRequest
+Global___MatchUsersRequest: _TypeAlias = MatchUsersRequest  # noqa: Y015
 
-@typing.final
-class MatchUsersResponse(google.protobuf.message.Message):
+@_typing.final
+class MatchUsersResponse(_message.Message):
     """The response message of `MatchUsers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Match(google.protobuf.message.Message):
+    @_typing.final
+    class Match(_message.Message):
         """A user whose password hash is the one that the caller expected."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        NAME_FIELD_NUMBER: builtins.int
-        ROLE_FIELD_NUMBER: builtins.int
-        IS_DISABLED_FIELD_NUMBER: builtins.int
-        BANKS_FIELD_NUMBER: builtins.int
-        name: builtins.str
+        NAME_FIELD_NUMBER: _builtins.int
+        ROLE_FIELD_NUMBER: _builtins.int
+        IS_DISABLED_FIELD_NUMBER: _builtins.int
+        BANKS_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
         """The name of the user."""
-        role: interbank.v1.access_pb2.Role.ValueType
+        role: _access_pb2.Role.ValueType
         """The role of the user."""
-        is_disabled: builtins.bool
+        is_disabled: _builtins.bool
         """True if the user is disabled and cannot log in."""
-        @property
-        def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        @_builtins.property
+        def banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
             """The names of the banks that have opened an account for the user."""
 
         def __init__(
             self,
             *,
-            name: builtins.str = ...,
-            role: interbank.v1.access_pb2.Role.ValueType = ...,
-            is_disabled: builtins.bool = ...,
-            banks: collections.abc.Iterable[builtins.str] | None = ...,
+            name: _builtins.str = ...,
+            role: _access_pb2.Role.ValueType = ...,
+            is_disabled: _builtins.bool = ...,
+            banks: _abc.Iterable[_builtins.str] | None = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["banks", b"banks", "is_disabled", b"is_disabled", "name", b"name", "role", b"role"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "is_disabled", b"is_disabled", "name", b"name", "role", b"role"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    USERS_FIELD_NUMBER: builtins.int
-    @property
-    def users(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___MatchUsersResponse.Match]:
+    USERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___MatchUsersResponse.Match]:
         """The candidates whose password hash matched, ordered by name."""
 
     def __init__(
         self,
         *,
-        users: collections.abc.Iterable[Global___MatchUsersResponse.Match] | None = ...,
+        users: _abc.Iterable[Global___MatchUsersResponse.Match] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["users", b"users"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["users", b"users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MatchUsersResponse: typing_extensions.TypeAlias = MatchUsersResponse
+Global___MatchUsersResponse: _TypeAlias = MatchUsersResponse  # noqa: Y015
 
-@typing.final
-class RetireBankRequest(google.protobuf.message.Message):
+@_typing.final
+class RetireBankRequest(_message.Message):
     """The request message of `RetireBank`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    LEAVE_BALANCES_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    LEAVE_BALANCES_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank, in upper case. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The name of the person who retires the bank. Required."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the retirement, which is recorded permanently. Required."""
-    dry_run: builtins.bool
+    dry_run: _builtins.bool
     """If true, the call only reports the obstacles, and changes nothing."""
-    leave_balances: builtins.bool
+    leave_balances: _builtins.bool
     """If true, the bank is retired even if its accounts are not empty, or if it cannot report their balances."""
     def _unary_response(self) -> RetireBankResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        dry_run: builtins.bool = ...,
-        leave_balances: builtins.bool = ...,
+        bank: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        leave_balances: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "dry_run", b"dry_run", "leave_balances", b"leave_balances", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bank", b"bank", "dry_run", b"dry_run", "leave_balances", b"leave_balances", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RetireBankRequest: typing_extensions.TypeAlias = RetireBankRequest
+Global___RetireBankRequest: _TypeAlias = RetireBankRequest  # noqa: Y015
 
-@typing.final
-class RetireBankResponse(google.protobuf.message.Message):
+@_typing.final
+class RetireBankResponse(_message.Message):
     """The response message of `RetireBank`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OBSTACLES_FIELD_NUMBER: builtins.int
-    MANDATES_FIELD_NUMBER: builtins.int
-    PAYMENT_REQUESTS_FIELD_NUMBER: builtins.int
-    mandates: builtins.int
+    OBSTACLES_FIELD_NUMBER: _builtins.int
+    MANDATES_FIELD_NUMBER: _builtins.int
+    PAYMENT_REQUESTS_FIELD_NUMBER: _builtins.int
+    mandates: _builtins.int
     """The number of active mandates that the retirement has revoked, or would revoke."""
-    payment_requests: builtins.int
+    payment_requests: _builtins.int
     """The number of open payment requests that the retirement has cancelled, or would cancel."""
-    @property
-    def obstacles(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RetirementObstacle]:
+    @_builtins.property
+    def obstacles(self) -> _containers.RepeatedCompositeFieldContainer[Global___RetirementObstacle]:
         """Everything that prevents the retirement. If the list is empty and this is not a dry run, the bank is retired."""
 
     def __init__(
         self,
         *,
-        obstacles: collections.abc.Iterable[Global___RetirementObstacle] | None = ...,
-        mandates: builtins.int = ...,
-        payment_requests: builtins.int = ...,
+        obstacles: _abc.Iterable[Global___RetirementObstacle] | None = ...,
+        mandates: _builtins.int = ...,
+        payment_requests: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["mandates", b"mandates", "obstacles", b"obstacles", "payment_requests", b"payment_requests"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandates", b"mandates", "obstacles", b"obstacles", "payment_requests", b"payment_requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RetireBankResponse: typing_extensions.TypeAlias = RetireBankResponse
+Global___RetireBankResponse: _TypeAlias = RetireBankResponse  # noqa: Y015
 
-@typing.final
-class RetirementObstacle(google.protobuf.message.Message):
+@_typing.final
+class RetirementObstacle(_message.Message):
     """A reason why a bank cannot be retired yet."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CODE_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    code: builtins.str
+    CODE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
     """A stable identifier for the kind of obstacle, such as `debts` or `authorizations`."""
-    text: builtins.str
+    text: _builtins.str
     """A human-readable description of the obstacle and its remedy."""
     def __init__(
         self,
         *,
-        code: builtins.str = ...,
-        text: builtins.str = ...,
+        code: _builtins.str = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RetirementObstacle: typing_extensions.TypeAlias = RetirementObstacle
+Global___RetirementObstacle: _TypeAlias = RetirementObstacle  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import admin_pb2 as interbank_dot_v1_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/admin_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/admin_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class AdminServiceStub(object):
+class AdminServiceStub:
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -134,7 +134,7 @@ class AdminServiceStub(object):
                 _registered_method=True)
 
 
-class AdminServiceServicer(object):
+class AdminServiceServicer:
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -445,7 +445,7 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AdminService(object):
+class AdminService:
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it

@@ -3,285 +3,30 @@
 isort:skip_file
 The API with which operators manage the registry, which is the gateway's record of users and admitted banks."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.admin_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import admin_pb2 as _admin_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_AdminServiceApplyUsersType = typing_extensions.TypeVar(
-    '_AdminServiceApplyUsersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyUsersRequest,
-        interbank.v1.admin_pb2.ApplyUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyUsersRequest,
-        interbank.v1.admin_pb2.ApplyUsersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyUsersRequest,
-        interbank.v1.admin_pb2.ApplyUsersResponse,
-    ],
-)
 
-_AdminServiceApplyBanksType = typing_extensions.TypeVar(
-    '_AdminServiceApplyBanksType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyBanksRequest,
-        interbank.v1.admin_pb2.ApplyBanksResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyBanksRequest,
-        interbank.v1.admin_pb2.ApplyBanksResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyBanksRequest,
-        interbank.v1.admin_pb2.ApplyBanksResponse,
-    ],
-)
-
-_AdminServiceRetireBankType = typing_extensions.TypeVar(
-    '_AdminServiceRetireBankType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RetireBankRequest,
-        interbank.v1.admin_pb2.RetireBankResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RetireBankRequest,
-        interbank.v1.admin_pb2.RetireBankResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RetireBankRequest,
-        interbank.v1.admin_pb2.RetireBankResponse,
-    ],
-)
-
-_AdminServiceCheckProviderType = typing_extensions.TypeVar(
-    '_AdminServiceCheckProviderType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.CheckProviderRequest,
-        interbank.v1.admin_pb2.CheckProviderResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.CheckProviderRequest,
-        interbank.v1.admin_pb2.CheckProviderResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.CheckProviderRequest,
-        interbank.v1.admin_pb2.CheckProviderResponse,
-    ],
-)
-
-_AdminServiceAddUserType = typing_extensions.TypeVar(
-    '_AdminServiceAddUserType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.AddUserRequest,
-        interbank.v1.admin_pb2.AddUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.AddUserRequest,
-        interbank.v1.admin_pb2.AddUserResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.AddUserRequest,
-        interbank.v1.admin_pb2.AddUserResponse,
-    ],
-)
-
-_AdminServiceChangeUserType = typing_extensions.TypeVar(
-    '_AdminServiceChangeUserType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ChangeUserRequest,
-        interbank.v1.admin_pb2.ChangeUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ChangeUserRequest,
-        interbank.v1.admin_pb2.ChangeUserResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ChangeUserRequest,
-        interbank.v1.admin_pb2.ChangeUserResponse,
-    ],
-)
-
-_AdminServiceSecureUserType = typing_extensions.TypeVar(
-    '_AdminServiceSecureUserType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.SecureUserRequest,
-        interbank.v1.admin_pb2.SecureUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.SecureUserRequest,
-        interbank.v1.admin_pb2.SecureUserResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.SecureUserRequest,
-        interbank.v1.admin_pb2.SecureUserResponse,
-    ],
-)
-
-_AdminServiceOffboardUserType = typing_extensions.TypeVar(
-    '_AdminServiceOffboardUserType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUserRequest,
-        interbank.v1.admin_pb2.OffboardUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUserRequest,
-        interbank.v1.admin_pb2.OffboardUserResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUserRequest,
-        interbank.v1.admin_pb2.OffboardUserResponse,
-    ],
-)
-
-_AdminServicePreviewOffboardingType = typing_extensions.TypeVar(
-    '_AdminServicePreviewOffboardingType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewOffboardingRequest,
-        interbank.v1.admin_pb2.PreviewOffboardingResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewOffboardingRequest,
-        interbank.v1.admin_pb2.PreviewOffboardingResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewOffboardingRequest,
-        interbank.v1.admin_pb2.PreviewOffboardingResponse,
-    ],
-)
-
-_AdminServiceOffboardUsersType = typing_extensions.TypeVar(
-    '_AdminServiceOffboardUsersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUsersRequest,
-        interbank.v1.admin_pb2.OffboardUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUsersRequest,
-        interbank.v1.admin_pb2.OffboardUsersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUsersRequest,
-        interbank.v1.admin_pb2.OffboardUsersResponse,
-    ],
-)
-
-_AdminServicePreviewUserImportType = typing_extensions.TypeVar(
-    '_AdminServicePreviewUserImportType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewUserImportRequest,
-        interbank.v1.admin_pb2.PreviewUserImportResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewUserImportRequest,
-        interbank.v1.admin_pb2.PreviewUserImportResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewUserImportRequest,
-        interbank.v1.admin_pb2.PreviewUserImportResponse,
-    ],
-)
-
-_AdminServiceImportUsersType = typing_extensions.TypeVar(
-    '_AdminServiceImportUsersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ImportUsersRequest,
-        interbank.v1.admin_pb2.ImportUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ImportUsersRequest,
-        interbank.v1.admin_pb2.ImportUsersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ImportUsersRequest,
-        interbank.v1.admin_pb2.ImportUsersResponse,
-    ],
-)
-
-_AdminServiceListUserMandatesType = typing_extensions.TypeVar(
-    '_AdminServiceListUserMandatesType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUserMandatesRequest,
-        interbank.v1.admin_pb2.ListUserMandatesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUserMandatesRequest,
-        interbank.v1.admin_pb2.ListUserMandatesResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUserMandatesRequest,
-        interbank.v1.admin_pb2.ListUserMandatesResponse,
-    ],
-)
-
-_AdminServiceRevokeUserMandateType = typing_extensions.TypeVar(
-    '_AdminServiceRevokeUserMandateType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RevokeUserMandateRequest,
-        interbank.v1.admin_pb2.RevokeUserMandateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RevokeUserMandateRequest,
-        interbank.v1.admin_pb2.RevokeUserMandateResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RevokeUserMandateRequest,
-        interbank.v1.admin_pb2.RevokeUserMandateResponse,
-    ],
-)
-
-_AdminServiceListUsersType = typing_extensions.TypeVar(
-    '_AdminServiceListUsersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUsersRequest,
-        interbank.v1.admin_pb2.ListUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUsersRequest,
-        interbank.v1.admin_pb2.ListUsersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUsersRequest,
-        interbank.v1.admin_pb2.ListUsersResponse,
-    ],
-)
-
-_AdminServiceMatchUsersType = typing_extensions.TypeVar(
-    '_AdminServiceMatchUsersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.MatchUsersRequest,
-        interbank.v1.admin_pb2.MatchUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.MatchUsersRequest,
-        interbank.v1.admin_pb2.MatchUsersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.MatchUsersRequest,
-        interbank.v1.admin_pb2.MatchUsersResponse,
-    ],
-)
-
-class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminServiceApplyBanksType, _AdminServiceRetireBankType, _AdminServiceCheckProviderType, _AdminServiceAddUserType, _AdminServiceChangeUserType, _AdminServiceSecureUserType, _AdminServiceOffboardUserType, _AdminServicePreviewOffboardingType, _AdminServiceOffboardUsersType, _AdminServicePreviewUserImportType, _AdminServiceImportUsersType, _AdminServiceListUserMandatesType, _AdminServiceRevokeUserMandateType, _AdminServiceListUsersType, _AdminServiceMatchUsersType]):
+class AdminServiceStub:
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -302,143 +47,11 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     for staff, the console cannot give an operator or an auditor a password login.
     """
 
-    @typing.overload
-    def __init__(self: AdminServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ApplyUsersRequest,
-            interbank.v1.admin_pb2.ApplyUsersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ApplyBanksRequest,
-            interbank.v1.admin_pb2.ApplyBanksResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.RetireBankRequest,
-            interbank.v1.admin_pb2.RetireBankResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.CheckProviderRequest,
-            interbank.v1.admin_pb2.CheckProviderResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.AddUserRequest,
-            interbank.v1.admin_pb2.AddUserResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ChangeUserRequest,
-            interbank.v1.admin_pb2.ChangeUserResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.SecureUserRequest,
-            interbank.v1.admin_pb2.SecureUserResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.OffboardUserRequest,
-            interbank.v1.admin_pb2.OffboardUserResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.PreviewOffboardingRequest,
-            interbank.v1.admin_pb2.PreviewOffboardingResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.OffboardUsersRequest,
-            interbank.v1.admin_pb2.OffboardUsersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.PreviewUserImportRequest,
-            interbank.v1.admin_pb2.PreviewUserImportResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ImportUsersRequest,
-            interbank.v1.admin_pb2.ImportUsersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ListUserMandatesRequest,
-            interbank.v1.admin_pb2.ListUserMandatesResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.RevokeUserMandateRequest,
-            interbank.v1.admin_pb2.RevokeUserMandateResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ListUsersRequest,
-            interbank.v1.admin_pb2.ListUsersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.MatchUsersRequest,
-            interbank.v1.admin_pb2.MatchUsersResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: AdminServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ApplyUsersRequest,
-            interbank.v1.admin_pb2.ApplyUsersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ApplyBanksRequest,
-            interbank.v1.admin_pb2.ApplyBanksResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.RetireBankRequest,
-            interbank.v1.admin_pb2.RetireBankResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.CheckProviderRequest,
-            interbank.v1.admin_pb2.CheckProviderResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.AddUserRequest,
-            interbank.v1.admin_pb2.AddUserResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ChangeUserRequest,
-            interbank.v1.admin_pb2.ChangeUserResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.SecureUserRequest,
-            interbank.v1.admin_pb2.SecureUserResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.OffboardUserRequest,
-            interbank.v1.admin_pb2.OffboardUserResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.PreviewOffboardingRequest,
-            interbank.v1.admin_pb2.PreviewOffboardingResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.OffboardUsersRequest,
-            interbank.v1.admin_pb2.OffboardUsersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.PreviewUserImportRequest,
-            interbank.v1.admin_pb2.PreviewUserImportResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ImportUsersRequest,
-            interbank.v1.admin_pb2.ImportUsersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ListUserMandatesRequest,
-            interbank.v1.admin_pb2.ListUserMandatesResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.RevokeUserMandateRequest,
-            interbank.v1.admin_pb2.RevokeUserMandateResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.ListUsersRequest,
-            interbank.v1.admin_pb2.ListUsersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.admin_pb2.MatchUsersRequest,
-            interbank.v1.admin_pb2.MatchUsersResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ApplyUsers: _AdminServiceApplyUsersType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> AdminServiceAsyncStub: ...
+    ApplyUsers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ApplyUsersRequest, _admin_pb2.ApplyUsersResponse]
     """Applies one page of the users in `users.json` to the registry. First send all pages with `dry_run`, so that
     any conflict is found before anything is changed.
 
@@ -448,8 +61,7 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `FAILED_PRECONDITION`: the file conflicts with the registry, or a change is not in `confirmed`.
     - `ABORTED`: another file is being applied at the same time. Start again from the first page.
     """
-
-    ApplyBanks: _AdminServiceApplyBanksType
+    ApplyBanks: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ApplyBanksRequest, _admin_pb2.ApplyBanksResponse]
     """Replaces the list of admitted banks and their OpenID Connect providers, and puts the applied configuration
     into effect. Call it after `ApplyUsers`, as the last step of applying a configuration.
 
@@ -459,8 +71,7 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `FAILED_PRECONDITION`: the configuration conflicts with the gateway's state, for example because the
       currency differs or no users have been applied yet.
     """
-
-    RetireBank: _AdminServiceRetireBankType
+    RetireBank: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RetireBankRequest, _admin_pb2.RetireBankResponse]
     """Removes a bank from the cluster for good, unless the response lists obstacles. The call also revokes the
     mandates and cancels the payment requests that use an account at the bank. If the bank is already retired, the
     call succeeds and changes nothing.
@@ -470,13 +81,11 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `INVALID_ARGUMENT`: a field is invalid.
     - `NOT_FOUND`: there is no such bank.
     """
-
-    CheckProvider: _AdminServiceCheckProviderType
+    CheckProvider: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CheckProviderRequest, _admin_pb2.CheckProviderResponse]
     """Tests the settings of an OpenID Connect provider from the gateway's host, without applying them. Problems with
     the provider are returned as findings. The call fails with `INVALID_ARGUMENT` if the settings are malformed.
     """
-
-    AddUser: _AdminServiceAddUserType
+    AddUser: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AddUserRequest, _admin_pb2.AddUserResponse]
     """Creates a user, and starts opening the user's accounts. A user name can never be reused.
 
     Errors:
@@ -485,8 +94,7 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `FAILED_PRECONDITION`: the name belongs to an existing or former user, the user conflicts with the cluster's
       configuration, or the change is waiting for a second operator (see `ProposalService`).
     """
-
-    ChangeUser: _AdminServiceChangeUserType
+    ChangeUser: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ChangeUserRequest, _admin_pb2.ChangeUserResponse]
     """Updates the fields that are set in the request, and leaves the others unchanged.
 
     Changing a user's password, role or status revokes the user's sessions and API keys, and suspends the user's
@@ -501,8 +109,7 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `FAILED_PRECONDITION`: the change is not allowed for this user, or the change is waiting for a second
       operator (see `ProposalService`).
     """
-
-    SecureUser: _AdminServiceSecureUserType
+    SecureUser: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SecureUserRequest, _admin_pb2.SecureUserResponse]
     """Locks a user whose credentials were stolen, and revokes everything that the thief may have created. It
     performs these steps in order:
 
@@ -518,8 +125,7 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
     remaining steps.
     """
-
-    OffboardUser: _AdminServiceOffboardUserType
+    OffboardUser: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OffboardUserRequest, _admin_pb2.OffboardUserResponse]
     """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. Each withdrawal
     becomes a payout that is owed, and that the next run for members pays (see `PayoutService`). The display name
     and the contact are erased 30 days after that, or by this call if the user has no payout.
@@ -534,11 +140,9 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
       with the current balances.
     - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
     """
-
-    PreviewOffboarding: _AdminServicePreviewOffboardingType
+    PreviewOffboarding: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PreviewOffboardingRequest, _admin_pb2.PreviewOffboardingResponse]
     """Returns the balances of up to 10,000 members, and what would prevent each of them from leaving."""
-
-    OffboardUsers: _AdminServiceOffboardUsersType
+    OffboardUsers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.OffboardUsersRequest, _admin_pb2.OffboardUsersResponse]
     """Lets up to 10,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
     balance has changed, is listed in the response, and does not stop the others.
 
@@ -549,11 +153,9 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
       user, or because the change is waiting for a second operator (see `ProposalService`).
     - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
     """
-
-    PreviewUserImport: _AdminServicePreviewUserImportType
+    PreviewUserImport: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PreviewUserImportRequest, _admin_pb2.PreviewUserImportResponse]
     """Says what `ImportUsers` would do with each of up to 10,000 members, and changes nothing."""
-
-    ImportUsers: _AdminServiceImportUsersType
+    ImportUsers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ImportUsersRequest, _admin_pb2.ImportUsersResponse]
     """Adds up to 10,000 customers, in a request of at most 1 MiB, and mails an invitation to each who qualifies. An
     existing member only receives the part of her contact that she lacks, so a repeat does only what is left. A
     member with an error does not stop the others, so call `PreviewUserImport` first. The accounts are opened in
@@ -565,96 +167,26 @@ class AdminServiceStub(typing.Generic[_AdminServiceApplyUsersType, _AdminService
     - `FAILED_PRECONDITION`: nothing was changed, because a console's list has an error, or because the change is
       waiting for a second operator (see `ProposalService`).
     """
-
-    ListUserMandates: _AdminServiceListUserMandatesType
+    ListUserMandates: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListUserMandatesRequest, _admin_pb2.ListUserMandatesResponse]
     """Returns a page of the mandates that a user has granted or received, newest first. The call fails with
     `NOT_FOUND` if the user does not exist.
     """
-
-    RevokeUserMandate: _AdminServiceRevokeUserMandateType
+    RevokeUserMandate: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RevokeUserMandateRequest, _admin_pb2.RevokeUserMandateResponse]
     """Revokes a mandate that a user has granted or received. Charges that are in flight are declined, and no later
     charge is committed. The call fails with `NOT_FOUND` if the user has no such mandate.
     """
-
-    ListUsers: _AdminServiceListUsersType
+    ListUsers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListUsersRequest, _admin_pb2.ListUsersResponse]
     """Returns a page of users, ordered by name. The call fails with `INVALID_ARGUMENT` if the prefix or the page
     token is malformed.
     """
-
-    MatchUsers: _AdminServiceMatchUsersType
+    MatchUsers: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MatchUsersRequest, _admin_pb2.MatchUsersResponse]
     """Reports which of the given users still have a password hash that the caller already knows. The console and
     `cluster` use it to find the demo passwords that are in force. Password hashes are salted, so this call cannot
     be used to guess passwords or user names.
     """
 
-AdminServiceAsyncStub: typing_extensions.TypeAlias = AdminServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyUsersRequest,
-        interbank.v1.admin_pb2.ApplyUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ApplyBanksRequest,
-        interbank.v1.admin_pb2.ApplyBanksResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RetireBankRequest,
-        interbank.v1.admin_pb2.RetireBankResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.CheckProviderRequest,
-        interbank.v1.admin_pb2.CheckProviderResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.AddUserRequest,
-        interbank.v1.admin_pb2.AddUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ChangeUserRequest,
-        interbank.v1.admin_pb2.ChangeUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.SecureUserRequest,
-        interbank.v1.admin_pb2.SecureUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUserRequest,
-        interbank.v1.admin_pb2.OffboardUserResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewOffboardingRequest,
-        interbank.v1.admin_pb2.PreviewOffboardingResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.OffboardUsersRequest,
-        interbank.v1.admin_pb2.OffboardUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.PreviewUserImportRequest,
-        interbank.v1.admin_pb2.PreviewUserImportResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ImportUsersRequest,
-        interbank.v1.admin_pb2.ImportUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUserMandatesRequest,
-        interbank.v1.admin_pb2.ListUserMandatesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.RevokeUserMandateRequest,
-        interbank.v1.admin_pb2.RevokeUserMandateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.ListUsersRequest,
-        interbank.v1.admin_pb2.ListUsersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.admin_pb2.MatchUsersRequest,
-        interbank.v1.admin_pb2.MatchUsersResponse,
-    ],
-]
-
-class AdminServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class AdminServiceAsyncStub(AdminServiceStub):
     """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
 
     When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
@@ -675,12 +207,168 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
     for staff, the console cannot give an operator or an auditor a password login.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ApplyUsers: _aio.UnaryUnaryMultiCallable[_admin_pb2.ApplyUsersRequest, _admin_pb2.ApplyUsersResponse]  # type: ignore[assignment]
+    """Applies one page of the users in `users.json` to the registry. First send all pages with `dry_run`, so that
+    any conflict is found before anything is changed.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a user is invalid, or the users are not in ascending order.
+    - `FAILED_PRECONDITION`: the file conflicts with the registry, or a change is not in `confirmed`.
+    - `ABORTED`: another file is being applied at the same time. Start again from the first page.
+    """
+    ApplyBanks: _aio.UnaryUnaryMultiCallable[_admin_pb2.ApplyBanksRequest, _admin_pb2.ApplyBanksResponse]  # type: ignore[assignment]
+    """Replaces the list of admitted banks and their OpenID Connect providers, and puts the applied configuration
+    into effect. Call it after `ApplyUsers`, as the last step of applying a configuration.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a bank or a provider is invalid.
+    - `FAILED_PRECONDITION`: the configuration conflicts with the gateway's state, for example because the
+      currency differs or no users have been applied yet.
+    """
+    RetireBank: _aio.UnaryUnaryMultiCallable[_admin_pb2.RetireBankRequest, _admin_pb2.RetireBankResponse]  # type: ignore[assignment]
+    """Removes a bank from the cluster for good, unless the response lists obstacles. The call also revokes the
+    mandates and cancels the payment requests that use an account at the bank. If the bank is already retired, the
+    call succeeds and changes nothing.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: there is no such bank.
+    """
+    CheckProvider: _aio.UnaryUnaryMultiCallable[_admin_pb2.CheckProviderRequest, _admin_pb2.CheckProviderResponse]  # type: ignore[assignment]
+    """Tests the settings of an OpenID Connect provider from the gateway's host, without applying them. Problems with
+    the provider are returned as findings. The call fails with `INVALID_ARGUMENT` if the settings are malformed.
+    """
+    AddUser: _aio.UnaryUnaryMultiCallable[_admin_pb2.AddUserRequest, _admin_pb2.AddUserResponse]  # type: ignore[assignment]
+    """Creates a user, and starts opening the user's accounts. A user name can never be reused.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: the name belongs to an existing or former user, the user conflicts with the cluster's
+      configuration, or the change is waiting for a second operator (see `ProposalService`).
+    """
+    ChangeUser: _aio.UnaryUnaryMultiCallable[_admin_pb2.ChangeUserRequest, _admin_pb2.ChangeUserResponse]  # type: ignore[assignment]
+    """Updates the fields that are set in the request, and leaves the others unchanged.
+
+    Changing a user's password, role or status revokes the user's sessions and API keys, and suspends the user's
+    webhook endpoints. Setting a new password also revokes the mandates that the user has granted, unless
+    `keep_mandates` is set. A promotion (to operator, or from customer to auditor) removes the user's passkeys,
+    previous password and previous subject.
+
+    Errors:
+
+    - `NOT_FOUND`: the user does not exist.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: the change is not allowed for this user, or the change is waiting for a second
+      operator (see `ProposalService`).
+    """
+    SecureUser: _aio.UnaryUnaryMultiCallable[_admin_pb2.SecureUserRequest, _admin_pb2.SecureUserResponse]  # type: ignore[assignment]
+    """Locks a user whose credentials were stolen, and revokes everything that the thief may have created. It
+    performs these steps in order:
+
+    1. It removes the user's password and passkeys. A user who logs in through an OpenID Connect provider is
+       disabled instead.
+    2. It revokes the user's sessions and API keys, and suspends the user's webhook endpoints.
+    3. It revokes the mandates that the user has granted, and cancels the user's open payment requests.
+    4. With `invite`, it enables the user, and creates an activation link.
+
+    If the call needs a second approver, it disables the user immediately, and these steps wait for the approval.
+    Until then, enabling the user restores the user's credentials, API keys and mandates.
+
+    The call fails with `NOT_FOUND` if the user does not exist. If it fails partway, call it again to complete the
+    remaining steps.
+    """
+    OffboardUser: _aio.UnaryUnaryMultiCallable[_admin_pb2.OffboardUserRequest, _admin_pb2.OffboardUserResponse]  # type: ignore[assignment]
+    """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. Each withdrawal
+    becomes a payout that is owed, and that the next run for members pays (see `PayoutService`). The display name
+    and the contact are erased 30 days after that, or by this call if the user has no payout.
+
+    Errors:
+
+    - `NOT_FOUND`: the user does not exist.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: nothing was changed, because a balance differs from the request, an account is frozen
+      or has reserved money, or the change is waiting for a second operator (see `ProposalService`).
+    - `ABORTED`: an account changed during the call. `User.task` shows what has been withdrawn. Send a new request
+      with the current balances.
+    - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
+    """
+    PreviewOffboarding: _aio.UnaryUnaryMultiCallable[_admin_pb2.PreviewOffboardingRequest, _admin_pb2.PreviewOffboardingResponse]  # type: ignore[assignment]
+    """Returns the balances of up to 10,000 members, and what would prevent each of them from leaving."""
+    OffboardUsers: _aio.UnaryUnaryMultiCallable[_admin_pb2.OffboardUsersRequest, _admin_pb2.OffboardUsersResponse]  # type: ignore[assignment]
+    """Lets up to 10,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
+    balance has changed, is listed in the response, and does not stop the others.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+    - `FAILED_PRECONDITION`: nothing was changed, because the list names staff, a stall, a cashier or an unknown
+      user, or because the change is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
+    """
+    PreviewUserImport: _aio.UnaryUnaryMultiCallable[_admin_pb2.PreviewUserImportRequest, _admin_pb2.PreviewUserImportResponse]  # type: ignore[assignment]
+    """Says what `ImportUsers` would do with each of up to 10,000 members, and changes nothing."""
+    ImportUsers: _aio.UnaryUnaryMultiCallable[_admin_pb2.ImportUsersRequest, _admin_pb2.ImportUsersResponse]  # type: ignore[assignment]
+    """Adds up to 10,000 customers, in a request of at most 1 MiB, and mails an invitation to each who qualifies. An
+    existing member only receives the part of her contact that she lacks, so a repeat does only what is left. A
+    member with an error does not stop the others, so call `PreviewUserImport` first. The accounts are opened in
+    the background. A console never receives a link.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid, so nothing was changed.
+    - `FAILED_PRECONDITION`: nothing was changed, because a console's list has an error, or because the change is
+      waiting for a second operator (see `ProposalService`).
+    """
+    ListUserMandates: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListUserMandatesRequest, _admin_pb2.ListUserMandatesResponse]  # type: ignore[assignment]
+    """Returns a page of the mandates that a user has granted or received, newest first. The call fails with
+    `NOT_FOUND` if the user does not exist.
+    """
+    RevokeUserMandate: _aio.UnaryUnaryMultiCallable[_admin_pb2.RevokeUserMandateRequest, _admin_pb2.RevokeUserMandateResponse]  # type: ignore[assignment]
+    """Revokes a mandate that a user has granted or received. Charges that are in flight are declined, and no later
+    charge is committed. The call fails with `NOT_FOUND` if the user has no such mandate.
+    """
+    ListUsers: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListUsersRequest, _admin_pb2.ListUsersResponse]  # type: ignore[assignment]
+    """Returns a page of users, ordered by name. The call fails with `INVALID_ARGUMENT` if the prefix or the page
+    token is malformed.
+    """
+    MatchUsers: _aio.UnaryUnaryMultiCallable[_admin_pb2.MatchUsersRequest, _admin_pb2.MatchUsersResponse]  # type: ignore[assignment]
+    """Reports which of the given users still have a password hash that the caller already knows. The console and
+    `cluster` use it to find the demo passwords that are in force. Password hashes are salted, so this call cannot
+    be used to guess passwords or user names.
+    """
+
+class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators apply the cluster's configuration and manage individual users. The gateway serves it.
+
+    When a call returns, its change is durable and in effect on all replicas. The change and the person who made it
+    are recorded in the gateway's hash chain and audit log. Every call is safe to retry.
+
+    An `idempotency_key` belongs permanently to the first request that succeeds with it. A repeat of that request
+    returns the user's current record, and does not make the change again. Any other request with that key fails
+    with `FAILED_PRECONDITION`, even if it concerns another user or method. Only `actor` and `operator_password` may
+    differ in a repeat.
+
+    A request that takes several steps (see `UserTaskKind`) requires a key. If it fails with `UNAVAILABLE`, repeat it
+    to carry out the steps that are left. If it fails with `ABORTED`, some steps are done, and the message says how
+    to continue. The repeat fails with `FAILED_PRECONDITION` if another request has changed the user in between.
+
+    At the web console, a change that can grant access requires fresh authentication, and fails with
+    `PERMISSION_DENIED` without it. The operator must send `operator_password`, confirm the call with a passkey, or
+    have logged in through the OpenID Connect provider within the last five minutes. If the cluster has a provider
+    for staff, the console cannot give an operator or an auditor a password login.
+    """
+
+    @_abc_1.abstractmethod
     def ApplyUsers(
         self,
-        request: interbank.v1.admin_pb2.ApplyUsersRequest,
+        request: _admin_pb2.ApplyUsersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.ApplyUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ApplyUsersResponse]]:
+    ) -> _typing.Union[_admin_pb2.ApplyUsersResponse, _abc.Awaitable[_admin_pb2.ApplyUsersResponse]]:
         """Applies one page of the users in `users.json` to the registry. First send all pages with `dry_run`, so that
         any conflict is found before anything is changed.
 
@@ -691,12 +379,12 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `ABORTED`: another file is being applied at the same time. Start again from the first page.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ApplyBanks(
         self,
-        request: interbank.v1.admin_pb2.ApplyBanksRequest,
+        request: _admin_pb2.ApplyBanksRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.ApplyBanksResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ApplyBanksResponse]]:
+    ) -> _typing.Union[_admin_pb2.ApplyBanksResponse, _abc.Awaitable[_admin_pb2.ApplyBanksResponse]]:
         """Replaces the list of admitted banks and their OpenID Connect providers, and puts the applied configuration
         into effect. Call it after `ApplyUsers`, as the last step of applying a configuration.
 
@@ -707,12 +395,12 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
           currency differs or no users have been applied yet.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RetireBank(
         self,
-        request: interbank.v1.admin_pb2.RetireBankRequest,
+        request: _admin_pb2.RetireBankRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.RetireBankResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.RetireBankResponse]]:
+    ) -> _typing.Union[_admin_pb2.RetireBankResponse, _abc.Awaitable[_admin_pb2.RetireBankResponse]]:
         """Removes a bank from the cluster for good, unless the response lists obstacles. The call also revokes the
         mandates and cancels the payment requests that use an account at the bank. If the bank is already retired, the
         call succeeds and changes nothing.
@@ -723,22 +411,22 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `NOT_FOUND`: there is no such bank.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CheckProvider(
         self,
-        request: interbank.v1.admin_pb2.CheckProviderRequest,
+        request: _admin_pb2.CheckProviderRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.CheckProviderResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.CheckProviderResponse]]:
+    ) -> _typing.Union[_admin_pb2.CheckProviderResponse, _abc.Awaitable[_admin_pb2.CheckProviderResponse]]:
         """Tests the settings of an OpenID Connect provider from the gateway's host, without applying them. Problems with
         the provider are returned as findings. The call fails with `INVALID_ARGUMENT` if the settings are malformed.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AddUser(
         self,
-        request: interbank.v1.admin_pb2.AddUserRequest,
+        request: _admin_pb2.AddUserRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.AddUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.AddUserResponse]]:
+    ) -> _typing.Union[_admin_pb2.AddUserResponse, _abc.Awaitable[_admin_pb2.AddUserResponse]]:
         """Creates a user, and starts opening the user's accounts. A user name can never be reused.
 
         Errors:
@@ -748,12 +436,12 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
           configuration, or the change is waiting for a second operator (see `ProposalService`).
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ChangeUser(
         self,
-        request: interbank.v1.admin_pb2.ChangeUserRequest,
+        request: _admin_pb2.ChangeUserRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.ChangeUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ChangeUserResponse]]:
+    ) -> _typing.Union[_admin_pb2.ChangeUserResponse, _abc.Awaitable[_admin_pb2.ChangeUserResponse]]:
         """Updates the fields that are set in the request, and leaves the others unchanged.
 
         Changing a user's password, role or status revokes the user's sessions and API keys, and suspends the user's
@@ -769,12 +457,12 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
           operator (see `ProposalService`).
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SecureUser(
         self,
-        request: interbank.v1.admin_pb2.SecureUserRequest,
+        request: _admin_pb2.SecureUserRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.SecureUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.SecureUserResponse]]:
+    ) -> _typing.Union[_admin_pb2.SecureUserResponse, _abc.Awaitable[_admin_pb2.SecureUserResponse]]:
         """Locks a user whose credentials were stolen, and revokes everything that the thief may have created. It
         performs these steps in order:
 
@@ -791,12 +479,12 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         remaining steps.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def OffboardUser(
         self,
-        request: interbank.v1.admin_pb2.OffboardUserRequest,
+        request: _admin_pb2.OffboardUserRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.OffboardUserResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUserResponse]]:
+    ) -> _typing.Union[_admin_pb2.OffboardUserResponse, _abc.Awaitable[_admin_pb2.OffboardUserResponse]]:
         """Lets a customer leave. It disables the user, withdraws the balances, and closes the accounts. Each withdrawal
         becomes a payout that is owed, and that the next run for members pays (see `PayoutService`). The display name
         and the contact are erased 30 days after that, or by this call if the user has no payout.
@@ -812,20 +500,20 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PreviewOffboarding(
         self,
-        request: interbank.v1.admin_pb2.PreviewOffboardingRequest,
+        request: _admin_pb2.PreviewOffboardingRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.PreviewOffboardingResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.PreviewOffboardingResponse]]:
+    ) -> _typing.Union[_admin_pb2.PreviewOffboardingResponse, _abc.Awaitable[_admin_pb2.PreviewOffboardingResponse]]:
         """Returns the balances of up to 10,000 members, and what would prevent each of them from leaving."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def OffboardUsers(
         self,
-        request: interbank.v1.admin_pb2.OffboardUsersRequest,
+        request: _admin_pb2.OffboardUsersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.OffboardUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.OffboardUsersResponse]]:
+    ) -> _typing.Union[_admin_pb2.OffboardUsersResponse, _abc.Awaitable[_admin_pb2.OffboardUsersResponse]]:
         """Lets up to 10,000 members leave, each as in `OffboardUser`. A member who cannot leave, for example because her
         balance has changed, is listed in the response, and does not stop the others.
 
@@ -837,20 +525,20 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable. Repeat the request, which skips what has been done.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PreviewUserImport(
         self,
-        request: interbank.v1.admin_pb2.PreviewUserImportRequest,
+        request: _admin_pb2.PreviewUserImportRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.PreviewUserImportResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.PreviewUserImportResponse]]:
+    ) -> _typing.Union[_admin_pb2.PreviewUserImportResponse, _abc.Awaitable[_admin_pb2.PreviewUserImportResponse]]:
         """Says what `ImportUsers` would do with each of up to 10,000 members, and changes nothing."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ImportUsers(
         self,
-        request: interbank.v1.admin_pb2.ImportUsersRequest,
+        request: _admin_pb2.ImportUsersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.ImportUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ImportUsersResponse]]:
+    ) -> _typing.Union[_admin_pb2.ImportUsersResponse, _abc.Awaitable[_admin_pb2.ImportUsersResponse]]:
         """Adds up to 10,000 customers, in a request of at most 1 MiB, and mails an invitation to each who qualifies. An
         existing member only receives the part of her contact that she lacks, so a repeat does only what is left. A
         member with an error does not stop the others, so call `PreviewUserImport` first. The accounts are opened in
@@ -863,45 +551,45 @@ class AdminServiceServicer(metaclass=abc.ABCMeta):
           waiting for a second operator (see `ProposalService`).
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListUserMandates(
         self,
-        request: interbank.v1.admin_pb2.ListUserMandatesRequest,
+        request: _admin_pb2.ListUserMandatesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.ListUserMandatesResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ListUserMandatesResponse]]:
+    ) -> _typing.Union[_admin_pb2.ListUserMandatesResponse, _abc.Awaitable[_admin_pb2.ListUserMandatesResponse]]:
         """Returns a page of the mandates that a user has granted or received, newest first. The call fails with
         `NOT_FOUND` if the user does not exist.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RevokeUserMandate(
         self,
-        request: interbank.v1.admin_pb2.RevokeUserMandateRequest,
+        request: _admin_pb2.RevokeUserMandateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.RevokeUserMandateResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.RevokeUserMandateResponse]]:
+    ) -> _typing.Union[_admin_pb2.RevokeUserMandateResponse, _abc.Awaitable[_admin_pb2.RevokeUserMandateResponse]]:
         """Revokes a mandate that a user has granted or received. Charges that are in flight are declined, and no later
         charge is committed. The call fails with `NOT_FOUND` if the user has no such mandate.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListUsers(
         self,
-        request: interbank.v1.admin_pb2.ListUsersRequest,
+        request: _admin_pb2.ListUsersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.ListUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.ListUsersResponse]]:
+    ) -> _typing.Union[_admin_pb2.ListUsersResponse, _abc.Awaitable[_admin_pb2.ListUsersResponse]]:
         """Returns a page of users, ordered by name. The call fails with `INVALID_ARGUMENT` if the prefix or the page
         token is malformed.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def MatchUsers(
         self,
-        request: interbank.v1.admin_pb2.MatchUsersRequest,
+        request: _admin_pb2.MatchUsersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.admin_pb2.MatchUsersResponse, collections.abc.Awaitable[interbank.v1.admin_pb2.MatchUsersResponse]]:
+    ) -> _typing.Union[_admin_pb2.MatchUsersResponse, _abc.Awaitable[_admin_pb2.MatchUsersResponse]]:
         """Reports which of the given users still have a password hash that the caller already knows. The console and
         `cluster` use it to find the demo passwords that are in force. Password hashes are salted, so this call cannot
         be used to guess passwords or user names.
         """
 
-def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

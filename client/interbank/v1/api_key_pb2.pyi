@@ -7,32 +7,32 @@ Send a key in the same way as a session token, in the metadata entry `authorizat
 needed. Each key has one or more scopes, and can call only the RPCs whose access rule lists one of those scopes.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.access_pb2
-import interbank.v1.admin_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import access_pb2 as _access_pb2
+from interbank.v1 import admin_pb2 as _admin_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _ApiKeyStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ApiKeyStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ApiKeyStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ApiKeyStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ApiKeyStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     API_KEY_STATUS_UNSPECIFIED: _ApiKeyStatus.ValueType  # 0
     API_KEY_STATUS_ACTIVE: _ApiKeyStatus.ValueType  # 1
     """The key can be used, except while its user is disabled."""
@@ -55,54 +55,54 @@ API_KEY_STATUS_EXPIRED: ApiKeyStatus.ValueType  # 3
 """The key has passed its expiry time."""
 API_KEY_STATUS_INVALIDATED: ApiKeyStatus.ValueType  # 4
 """The key stopped working because its owner's password, role or status changed after the key was created."""
-Global___ApiKeyStatus: typing_extensions.TypeAlias = ApiKeyStatus
+Global___ApiKeyStatus: _TypeAlias = ApiKeyStatus  # noqa: Y015
 
-@typing.final
-class ApiKey(google.protobuf.message.Message):
+@_typing.final
+class ApiKey(_message.Message):
     """The description of an API key. It does not include the key's secret."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    SCOPES_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    DAILY_LIMIT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    REVOKED_AT_FIELD_NUMBER: builtins.int
-    LAST_USED_AT_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    DAILY_LIMIT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    REVOKED_AT_FIELD_NUMBER: _builtins.int
+    LAST_USED_AT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the key: `key_` followed by the first 16 hexadecimal digits of the SHA-256 hash of its secret."""
-    name: builtins.str
+    name: _builtins.str
     """The name that the owner gave the key to describe its purpose."""
     status: Global___ApiKeyStatus.ValueType
     """Whether the key is active, or why it no longer works."""
-    daily_limit_minor: builtins.int
+    daily_limit_minor: _builtins.int
     """The maximum total that the key may pay and authorize per calendar day in the cluster's time zone, in minor
     units (paise for INR). It is 0 if the key does not have `SCOPE_PAY`.
     """
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the daily limit, as an ISO 4217 code such as `INR`."""
-    @property
-    def scopes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.access_pb2.Scope.ValueType]:
+    @_builtins.property
+    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Scope.ValueType]:
         """The permissions that the key has."""
 
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the key was created."""
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the key expires. It is not set if the key never expires."""
 
-    @property
-    def revoked_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def revoked_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the key was revoked. It is not set if the key has not been revoked."""
 
-    @property
-    def last_used_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def last_used_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the key was last used. It is not set if no use is on record. After the gateway restarts, the
         value can be up to 15 minutes too early. A recovery of the gateway can clear it.
         """
@@ -110,50 +110,53 @@ class ApiKey(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        name: builtins.str = ...,
-        scopes: collections.abc.Iterable[interbank.v1.access_pb2.Scope.ValueType] | None = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        scopes: _abc.Iterable[_access_pb2.Scope.ValueType] | None = ...,
         status: Global___ApiKeyStatus.ValueType = ...,
-        daily_limit_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        revoked_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        last_used_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        daily_limit_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        revoked_at: _timestamp_pb2.Timestamp | None = ...,
+        last_used_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "last_used_at", b"last_used_at", "revoked_at", b"revoked_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "currency", b"currency", "daily_limit_minor", b"daily_limit_minor", "expires_at", b"expires_at", "id", b"id", "last_used_at", b"last_used_at", "name", b"name", "revoked_at", b"revoked_at", "scopes", b"scopes", "status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at", "last_used_at", b"last_used_at", "revoked_at", b"revoked_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "currency", b"currency", "daily_limit_minor", b"daily_limit_minor", "expires_at", b"expires_at", "id", b"id", "last_used_at", b"last_used_at", "name", b"name", "revoked_at", b"revoked_at", "scopes", b"scopes", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApiKey: typing_extensions.TypeAlias = ApiKey
+Global___ApiKey: _TypeAlias = ApiKey  # noqa: Y015
 
-@typing.final
-class CreateApiKeyRequest(google.protobuf.message.Message):
+@_typing.final
+class CreateApiKeyRequest(_message.Message):
     """The request message of `CreateApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PASSWORD_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    SCOPES_FIELD_NUMBER: builtins.int
-    DAILY_LIMIT_MINOR_FIELD_NUMBER: builtins.int
-    EXPIRES_IN_FIELD_NUMBER: builtins.int
-    password: builtins.str
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SCOPES_FIELD_NUMBER: _builtins.int
+    DAILY_LIMIT_MINOR_FIELD_NUMBER: _builtins.int
+    EXPIRES_IN_FIELD_NUMBER: _builtins.int
+    password: _builtins.str
     """The caller's password. It is required so that someone who steals a session cannot create a key. A user who
     logs in through an OpenID Connect provider leaves it empty, and must have logged in within the last five
     minutes. A user who has a passkey leaves it empty, and confirms the call with the passkey.
     """
-    name: builtins.str
+    name: _builtins.str
     """A name that describes the purpose of the key: 1 to 64 characters. Required."""
-    daily_limit_minor: builtins.int
+    daily_limit_minor: _builtins.int
     """The maximum total that the key may pay and authorize per calendar day in the cluster's time zone, in minor
     units (paise for INR). It must be greater than 0 if `scopes` includes `SCOPE_PAY`, and must be 0 otherwise.
     """
-    @property
-    def scopes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.access_pb2.Scope.ValueType]:
+    @_builtins.property
+    def scopes(self) -> _containers.RepeatedScalarFieldContainer[_access_pb2.Scope.ValueType]:
         """The permissions to give the key. At least one scope is required."""
 
-    @property
-    def expires_in(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def expires_in(self) -> _duration_pb2.Duration:
         """How long the key is valid. It must be a whole number of seconds, from 1 second to 3,650 days. If it is
         omitted, the key never expires.
         """
@@ -162,30 +165,33 @@ class CreateApiKeyRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        password: builtins.str = ...,
-        name: builtins.str = ...,
-        scopes: collections.abc.Iterable[interbank.v1.access_pb2.Scope.ValueType] | None = ...,
-        daily_limit_minor: builtins.int = ...,
-        expires_in: google.protobuf.duration_pb2.Duration | None = ...,
+        password: _builtins.str = ...,
+        name: _builtins.str = ...,
+        scopes: _abc.Iterable[_access_pb2.Scope.ValueType] | None = ...,
+        daily_limit_minor: _builtins.int = ...,
+        expires_in: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_in", b"expires_in"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["daily_limit_minor", b"daily_limit_minor", "expires_in", b"expires_in", "name", b"name", "password", b"password", "scopes", b"scopes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_in", b"expires_in"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["daily_limit_minor", b"daily_limit_minor", "expires_in", b"expires_in", "name", b"name", "password", b"password", "scopes", b"scopes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateApiKeyRequest: typing_extensions.TypeAlias = CreateApiKeyRequest
+Global___CreateApiKeyRequest: _TypeAlias = CreateApiKeyRequest  # noqa: Y015
 
-@typing.final
-class CreateApiKeyResponse(google.protobuf.message.Message):
+@_typing.final
+class CreateApiKeyResponse(_message.Message):
     """The response message of `CreateApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    API_KEY_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    secret: builtins.str
+    API_KEY_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
     """The secret that a program sends to authenticate. Store it now: the gateway keeps only its hash, and cannot
     return it again.
     """
-    @property
+    @_builtins.property
     def api_key(self) -> Global___ApiKey:
         """The description of the new key."""
 
@@ -193,73 +199,89 @@ class CreateApiKeyResponse(google.protobuf.message.Message):
         self,
         *,
         api_key: Global___ApiKey | None = ...,
-        secret: builtins.str = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["api_key", b"api_key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["api_key", b"api_key", "secret", b"secret"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateApiKeyResponse: typing_extensions.TypeAlias = CreateApiKeyResponse
+Global___CreateApiKeyResponse: _TypeAlias = CreateApiKeyResponse  # noqa: Y015
 
-@typing.final
-class ListApiKeysRequest(google.protobuf.message.Message):
+@_typing.final
+class ListApiKeysRequest(_message.Message):
     """The request message of `ListApiKeys`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> ListApiKeysResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListApiKeysRequest: typing_extensions.TypeAlias = ListApiKeysRequest
+Global___ListApiKeysRequest: _TypeAlias = ListApiKeysRequest  # noqa: Y015
 
-@typing.final
-class ListApiKeysResponse(google.protobuf.message.Message):
+@_typing.final
+class ListApiKeysResponse(_message.Message):
     """The response message of `ListApiKeys`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    API_KEYS_FIELD_NUMBER: builtins.int
-    @property
-    def api_keys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ApiKey]:
+    API_KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def api_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApiKey]:
         """The user's active API keys, and at least the ten most recent keys that are no longer active, newest first."""
 
     def __init__(
         self,
         *,
-        api_keys: collections.abc.Iterable[Global___ApiKey] | None = ...,
+        api_keys: _abc.Iterable[Global___ApiKey] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_keys", b"api_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListApiKeysResponse: typing_extensions.TypeAlias = ListApiKeysResponse
+Global___ListApiKeysResponse: _TypeAlias = ListApiKeysResponse  # noqa: Y015
 
-@typing.final
-class RevokeApiKeyRequest(google.protobuf.message.Message):
+@_typing.final
+class RevokeApiKeyRequest(_message.Message):
     """The request message of `RevokeApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the key to revoke, which begins with `key_`. Required."""
     def _unary_response(self) -> RevokeApiKeyResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeApiKeyRequest: typing_extensions.TypeAlias = RevokeApiKeyRequest
+Global___RevokeApiKeyRequest: _TypeAlias = RevokeApiKeyRequest  # noqa: Y015
 
-@typing.final
-class RevokeApiKeyResponse(google.protobuf.message.Message):
+@_typing.final
+class RevokeApiKeyResponse(_message.Message):
     """The response message of `RevokeApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    API_KEY_FIELD_NUMBER: builtins.int
-    @property
+    API_KEY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def api_key(self) -> Global___ApiKey:
         """The key after the revocation."""
 
@@ -268,227 +290,266 @@ class RevokeApiKeyResponse(google.protobuf.message.Message):
         *,
         api_key: Global___ApiKey | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["api_key", b"api_key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["api_key", b"api_key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeApiKeyResponse: typing_extensions.TypeAlias = RevokeApiKeyResponse
+Global___RevokeApiKeyResponse: _TypeAlias = RevokeApiKeyResponse  # noqa: Y015
 
-@typing.final
-class GetCurrentApiKeyRequest(google.protobuf.message.Message):
+@_typing.final
+class GetCurrentApiKeyRequest(_message.Message):
     """The request message of `GetCurrentApiKey`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetCurrentApiKeyResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCurrentApiKeyRequest: typing_extensions.TypeAlias = GetCurrentApiKeyRequest
+Global___GetCurrentApiKeyRequest: _TypeAlias = GetCurrentApiKeyRequest  # noqa: Y015
 
-@typing.final
-class GetCurrentApiKeyResponse(google.protobuf.message.Message):
+@_typing.final
+class GetCurrentApiKeyResponse(_message.Message):
     """The response message of `GetCurrentApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    API_KEY_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    MERCHANT_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    API_KEY_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    MERCHANT_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the user who owns the key."""
-    @property
+    @_builtins.property
     def api_key(self) -> Global___ApiKey:
         """The key that made this call."""
 
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The accounts of the key's owner, each written `user@BANK`."""
 
-    @property
-    def merchant(self) -> interbank.v1.admin_pb2.Merchant:
+    @_builtins.property
+    def merchant(self) -> _admin_pb2.Merchant:
         """The merchant registration of the key's owner. It is not set if the owner is not a merchant."""
 
     def __init__(
         self,
         *,
         api_key: Global___ApiKey | None = ...,
-        user: builtins.str = ...,
-        accounts: collections.abc.Iterable[builtins.str] | None = ...,
-        merchant: interbank.v1.admin_pb2.Merchant | None = ...,
+        user: _builtins.str = ...,
+        accounts: _abc.Iterable[_builtins.str] | None = ...,
+        merchant: _admin_pb2.Merchant | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["api_key", b"api_key", "merchant", b"merchant"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "api_key", b"api_key", "merchant", b"merchant", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key", "merchant", b"merchant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "api_key", b"api_key", "merchant", b"merchant", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCurrentApiKeyResponse: typing_extensions.TypeAlias = GetCurrentApiKeyResponse
+Global___GetCurrentApiKeyResponse: _TypeAlias = GetCurrentApiKeyResponse  # noqa: Y015
 
-@typing.final
-class CheckScopeRequest(google.protobuf.message.Message):
+@_typing.final
+class CheckScopeRequest(_message.Message):
     """The request message of `CheckScope`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCOPE_FIELD_NUMBER: builtins.int
-    scope: interbank.v1.access_pb2.Scope.ValueType
+    SCOPE_FIELD_NUMBER: _builtins.int
+    scope: _access_pb2.Scope.ValueType
     """The scope that the caller must have. Required."""
     def _unary_response(self) -> CheckScopeResponse: ...
     def __init__(
         self,
         *,
-        scope: interbank.v1.access_pb2.Scope.ValueType = ...,
+        scope: _access_pb2.Scope.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["scope", b"scope"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckScopeRequest: typing_extensions.TypeAlias = CheckScopeRequest
+Global___CheckScopeRequest: _TypeAlias = CheckScopeRequest  # noqa: Y015
 
-@typing.final
-class CheckScopeResponse(google.protobuf.message.Message):
+@_typing.final
+class CheckScopeResponse(_message.Message):
     """The response message of `CheckScope`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    DAILY_LIMIT_LEFT_MINOR_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    DAILY_LIMIT_LEFT_MINOR_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the calling user."""
-    daily_limit_left_minor: builtins.int
+    daily_limit_left_minor: _builtins.int
     """The amount that remains of the API key's daily limit, in minor units (paise for INR). Payments that are in
     flight count as spent. It is set only if the caller uses an API key and the requested scope is `SCOPE_PAY`.
     """
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        daily_limit_left_minor: builtins.int | None = ...,
+        user: _builtins.str = ...,
+        daily_limit_left_minor: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor", "daily_limit_left_minor", b"daily_limit_left_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor", "daily_limit_left_minor", b"daily_limit_left_minor", "user", b"user"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor"]) -> typing.Literal["daily_limit_left_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor", "daily_limit_left_minor", b"daily_limit_left_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor", "daily_limit_left_minor", b"daily_limit_left_minor", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__daily_limit_left_minor: _TypeAlias = _typing.Literal["daily_limit_left_minor"]  # noqa: Y015
+    _WhichOneofArgType__daily_limit_left_minor: _TypeAlias = _typing.Literal["_daily_limit_left_minor", b"_daily_limit_left_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__daily_limit_left_minor) -> _WhichOneofReturnType__daily_limit_left_minor | None: ...
 
-Global___CheckScopeResponse: typing_extensions.TypeAlias = CheckScopeResponse
+Global___CheckScopeResponse: _TypeAlias = CheckScopeResponse  # noqa: Y015
 
-@typing.final
-class PairTillRequest(google.protobuf.message.Message):
+@_typing.final
+class PairTillRequest(_message.Message):
     """The request message of `PairTill`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALIDATE_ONLY_FIELD_NUMBER: builtins.int
-    validate_only: builtins.bool
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    validate_only: _builtins.bool
     """If true, the code is only checked, and can still be used afterwards."""
     def _unary_response(self) -> PairTillResponse: ...
     def __init__(
         self,
         *,
-        validate_only: builtins.bool = ...,
+        validate_only: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["validate_only", b"validate_only"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PairTillRequest: typing_extensions.TypeAlias = PairTillRequest
+Global___PairTillRequest: _TypeAlias = PairTillRequest  # noqa: Y015
 
-@typing.final
-class PairTillResponse(google.protobuf.message.Message):
+@_typing.final
+class PairTillResponse(_message.Message):
     """The response message of `PairTill`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    merchant_name: builtins.str
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    merchant_name: _builtins.str
     """The registered name of the merchant who receives the till's payments."""
-    secret: builtins.str
+    secret: _builtins.str
     """The till's API key, which cannot be retrieved later. It is empty if `validate_only` was set."""
     def __init__(
         self,
         *,
-        merchant_name: builtins.str = ...,
-        secret: builtins.str = ...,
+        merchant_name: _builtins.str = ...,
+        secret: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["merchant_name", b"merchant_name", "secret", b"secret"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["merchant_name", b"merchant_name", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PairTillResponse: typing_extensions.TypeAlias = PairTillResponse
+Global___PairTillResponse: _TypeAlias = PairTillResponse  # noqa: Y015
 
-@typing.final
-class ListUserApiKeysRequest(google.protobuf.message.Message):
+@_typing.final
+class ListUserApiKeysRequest(_message.Message):
     """The request message of `ListUserApiKeys`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the user whose keys to list. Required."""
     def _unary_response(self) -> ListUserApiKeysResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUserApiKeysRequest: typing_extensions.TypeAlias = ListUserApiKeysRequest
+Global___ListUserApiKeysRequest: _TypeAlias = ListUserApiKeysRequest  # noqa: Y015
 
-@typing.final
-class ListUserApiKeysResponse(google.protobuf.message.Message):
+@_typing.final
+class ListUserApiKeysResponse(_message.Message):
     """The response message of `ListUserApiKeys`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    API_KEYS_FIELD_NUMBER: builtins.int
-    @property
-    def api_keys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ApiKey]:
+    API_KEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def api_keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApiKey]:
         """The user's active API keys, and at least the ten most recent keys that are no longer active, newest first."""
 
     def __init__(
         self,
         *,
-        api_keys: collections.abc.Iterable[Global___ApiKey] | None = ...,
+        api_keys: _abc.Iterable[Global___ApiKey] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_keys", b"api_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUserApiKeysResponse: typing_extensions.TypeAlias = ListUserApiKeysResponse
+Global___ListUserApiKeysResponse: _TypeAlias = ListUserApiKeysResponse  # noqa: Y015
 
-@typing.final
-class RevokeUserApiKeyRequest(google.protobuf.message.Message):
+@_typing.final
+class RevokeUserApiKeyRequest(_message.Message):
     """The request message of `RevokeUserApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the user who owns the key. Required."""
-    id: builtins.str
+    id: _builtins.str
     """The ID of the key to revoke, which begins with `key_`. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     def _unary_response(self) -> RevokeUserApiKeyResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        id: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        user: _builtins.str = ...,
+        id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "id", b"id", "reason", b"reason", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "id", b"id", "reason", b"reason", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeUserApiKeyRequest: typing_extensions.TypeAlias = RevokeUserApiKeyRequest
+Global___RevokeUserApiKeyRequest: _TypeAlias = RevokeUserApiKeyRequest  # noqa: Y015
 
-@typing.final
-class RevokeUserApiKeyResponse(google.protobuf.message.Message):
+@_typing.final
+class RevokeUserApiKeyResponse(_message.Message):
     """The response message of `RevokeUserApiKey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    API_KEY_FIELD_NUMBER: builtins.int
-    @property
+    API_KEY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def api_key(self) -> Global___ApiKey:
         """The key after the revocation."""
 
@@ -497,7 +558,10 @@ class RevokeUserApiKeyResponse(google.protobuf.message.Message):
         *,
         api_key: Global___ApiKey | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["api_key", b"api_key"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["api_key", b"api_key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_key", b"api_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeUserApiKeyResponse: typing_extensions.TypeAlias = RevokeUserApiKeyResponse
+Global___RevokeUserApiKeyResponse: _TypeAlias = RevokeUserApiKeyResponse  # noqa: Y015

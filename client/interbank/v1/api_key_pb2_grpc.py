@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import api_key_pb2 as interbank_dot_v1_dot_api__key__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/api_key_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/api_key_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ApiKeyServiceStub(object):
+class ApiKeyServiceStub:
     """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
     cannot be used to create a key with more permissions.
     """
@@ -68,7 +68,7 @@ class ApiKeyServiceStub(object):
                 _registered_method=True)
 
 
-class ApiKeyServiceServicer(object):
+class ApiKeyServiceServicer:
     """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
     cannot be used to create a key with more permissions.
     """
@@ -182,7 +182,7 @@ def add_ApiKeyServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ApiKeyService(object):
+class ApiKeyService:
     """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
     cannot be used to create a key with more permissions.
     """
@@ -350,7 +350,7 @@ class ApiKeyService(object):
             _registered_method=True)
 
 
-class ApiKeyAdminServiceStub(object):
+class ApiKeyAdminServiceStub:
     """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users.
     """
 
@@ -372,7 +372,7 @@ class ApiKeyAdminServiceStub(object):
                 _registered_method=True)
 
 
-class ApiKeyAdminServiceServicer(object):
+class ApiKeyAdminServiceServicer:
     """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users.
     """
 
@@ -413,7 +413,7 @@ def add_ApiKeyAdminServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ApiKeyAdminService(object):
+class ApiKeyAdminService:
     """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users.
     """
 

@@ -7,186 +7,39 @@ Send a key in the same way as a session token, in the metadata entry `authorizat
 needed. Each key has one or more scopes, and can call only the RPCs whose access rule lists one of those scopes.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.api_key_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import api_key_pb2 as _api_key_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ApiKeyServiceCreateApiKeyType = typing_extensions.TypeVar(
-    '_ApiKeyServiceCreateApiKeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CreateApiKeyRequest,
-        interbank.v1.api_key_pb2.CreateApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CreateApiKeyRequest,
-        interbank.v1.api_key_pb2.CreateApiKeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CreateApiKeyRequest,
-        interbank.v1.api_key_pb2.CreateApiKeyResponse,
-    ],
-)
 
-_ApiKeyServiceListApiKeysType = typing_extensions.TypeVar(
-    '_ApiKeyServiceListApiKeysType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListApiKeysRequest,
-        interbank.v1.api_key_pb2.ListApiKeysResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListApiKeysRequest,
-        interbank.v1.api_key_pb2.ListApiKeysResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListApiKeysRequest,
-        interbank.v1.api_key_pb2.ListApiKeysResponse,
-    ],
-)
-
-_ApiKeyServiceRevokeApiKeyType = typing_extensions.TypeVar(
-    '_ApiKeyServiceRevokeApiKeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeApiKeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeApiKeyResponse,
-    ],
-)
-
-_ApiKeyServiceGetCurrentApiKeyType = typing_extensions.TypeVar(
-    '_ApiKeyServiceGetCurrentApiKeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
-        interbank.v1.api_key_pb2.GetCurrentApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
-        interbank.v1.api_key_pb2.GetCurrentApiKeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
-        interbank.v1.api_key_pb2.GetCurrentApiKeyResponse,
-    ],
-)
-
-_ApiKeyServiceCheckScopeType = typing_extensions.TypeVar(
-    '_ApiKeyServiceCheckScopeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CheckScopeRequest,
-        interbank.v1.api_key_pb2.CheckScopeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CheckScopeRequest,
-        interbank.v1.api_key_pb2.CheckScopeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CheckScopeRequest,
-        interbank.v1.api_key_pb2.CheckScopeResponse,
-    ],
-)
-
-_ApiKeyServicePairTillType = typing_extensions.TypeVar(
-    '_ApiKeyServicePairTillType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.PairTillRequest,
-        interbank.v1.api_key_pb2.PairTillResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.PairTillRequest,
-        interbank.v1.api_key_pb2.PairTillResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.PairTillRequest,
-        interbank.v1.api_key_pb2.PairTillResponse,
-    ],
-)
-
-class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeyServiceListApiKeysType, _ApiKeyServiceRevokeApiKeyType, _ApiKeyServiceGetCurrentApiKeyType, _ApiKeyServiceCheckScopeType, _ApiKeyServicePairTillType]):
+class ApiKeyServiceStub:
     """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
     cannot be used to create a key with more permissions.
     """
 
-    @typing.overload
-    def __init__(self: ApiKeyServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.CreateApiKeyRequest,
-            interbank.v1.api_key_pb2.CreateApiKeyResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.ListApiKeysRequest,
-            interbank.v1.api_key_pb2.ListApiKeysResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.RevokeApiKeyRequest,
-            interbank.v1.api_key_pb2.RevokeApiKeyResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
-            interbank.v1.api_key_pb2.GetCurrentApiKeyResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.CheckScopeRequest,
-            interbank.v1.api_key_pb2.CheckScopeResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.PairTillRequest,
-            interbank.v1.api_key_pb2.PairTillResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ApiKeyServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.CreateApiKeyRequest,
-            interbank.v1.api_key_pb2.CreateApiKeyResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.ListApiKeysRequest,
-            interbank.v1.api_key_pb2.ListApiKeysResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.RevokeApiKeyRequest,
-            interbank.v1.api_key_pb2.RevokeApiKeyResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
-            interbank.v1.api_key_pb2.GetCurrentApiKeyResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.CheckScopeRequest,
-            interbank.v1.api_key_pb2.CheckScopeResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.PairTillRequest,
-            interbank.v1.api_key_pb2.PairTillResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    CreateApiKey: _ApiKeyServiceCreateApiKeyType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ApiKeyServiceAsyncStub: ...
+    CreateApiKey: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.CreateApiKeyRequest, _api_key_pb2.CreateApiKeyResponse]
     """Creates an API key and returns its secret, which cannot be retrieved later. The call is not idempotent. If you
     receive no response, list your keys and revoke the key whose secret you did not receive.
 
@@ -197,35 +50,30 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
     - `FAILED_PRECONDITION`: the user already has 20 active keys, or must confirm the call with a passkey.
     - `INVALID_ARGUMENT`: a field is invalid.
     """
-
-    ListApiKeys: _ApiKeyServiceListApiKeysType
+    ListApiKeys: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.ListApiKeysRequest, _api_key_pb2.ListApiKeysResponse]
     """Returns the caller's active API keys, and at least the ten most recent keys that are no longer active, newest
     first. Secrets are never returned.
     """
-
-    RevokeApiKey: _ApiKeyServiceRevokeApiKeyType
+    RevokeApiKey: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.RevokeApiKeyRequest, _api_key_pb2.RevokeApiKeyResponse]
     """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
     webhook endpoints that were set up with it are suspended.
 
     The call fails with `NOT_FOUND` if the caller has no key with this ID. A till can revoke only itself, and
     receives `PERMISSION_DENIED` for any other ID.
     """
-
-    GetCurrentApiKey: _ApiKeyServiceGetCurrentApiKeyType
+    GetCurrentApiKey: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.GetCurrentApiKeyRequest, _api_key_pb2.GetCurrentApiKeyResponse]
     """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
     can use it to check its own configuration. Any key but a till or a pairing code may call it.
 
     The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
     """
-
-    CheckScope: _ApiKeyServiceCheckScopeType
+    CheckScope: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.CheckScopeRequest, _api_key_pb2.CheckScopeResponse]
     """Checks that the caller has a scope, and returns the caller's user name. A session has every scope. The HTTP
     API calls this before it serves data that it stores itself, such as webhook endpoints.
 
     The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
     """
-
-    PairTill: _ApiKeyServicePairTillType
+    PairTill: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.PairTillRequest, _api_key_pb2.PairTillResponse]
     """Exchanges the pairing code that makes this call for the key of a till, which has the same name and never
     expires. A pairing code is an API key with `SCOPE_PAIRING`, and can be exchanged only once. If you receive no
     response, revoke the till and create another code.
@@ -236,44 +84,69 @@ class ApiKeyServiceStub(typing.Generic[_ApiKeyServiceCreateApiKeyType, _ApiKeySe
     - `PERMISSION_DENIED`: the caller is not a pairing code, or its owner is no longer a merchant.
     """
 
-ApiKeyServiceAsyncStub: typing_extensions.TypeAlias = ApiKeyServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CreateApiKeyRequest,
-        interbank.v1.api_key_pb2.CreateApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListApiKeysRequest,
-        interbank.v1.api_key_pb2.ListApiKeysResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
-        interbank.v1.api_key_pb2.GetCurrentApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.CheckScopeRequest,
-        interbank.v1.api_key_pb2.CheckScopeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.PairTillRequest,
-        interbank.v1.api_key_pb2.PairTillResponse,
-    ],
-]
-
-class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ApiKeyServiceAsyncStub(ApiKeyServiceStub):
     """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
     cannot be used to create a key with more permissions.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    CreateApiKey: _aio.UnaryUnaryMultiCallable[_api_key_pb2.CreateApiKeyRequest, _api_key_pb2.CreateApiKeyResponse]  # type: ignore[assignment]
+    """Creates an API key and returns its secret, which cannot be retrieved later. The call is not idempotent. If you
+    receive no response, list your keys and revoke the key whose secret you did not receive.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: the password is missing or wrong, or a login through a provider is not recent enough. A
+      wrong password counts as a failed login.
+    - `FAILED_PRECONDITION`: the user already has 20 active keys, or must confirm the call with a passkey.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    """
+    ListApiKeys: _aio.UnaryUnaryMultiCallable[_api_key_pb2.ListApiKeysRequest, _api_key_pb2.ListApiKeysResponse]  # type: ignore[assignment]
+    """Returns the caller's active API keys, and at least the ten most recent keys that are no longer active, newest
+    first. Secrets are never returned.
+    """
+    RevokeApiKey: _aio.UnaryUnaryMultiCallable[_api_key_pb2.RevokeApiKeyRequest, _api_key_pb2.RevokeApiKeyResponse]  # type: ignore[assignment]
+    """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
+    webhook endpoints that were set up with it are suspended.
+
+    The call fails with `NOT_FOUND` if the caller has no key with this ID. A till can revoke only itself, and
+    receives `PERMISSION_DENIED` for any other ID.
+    """
+    GetCurrentApiKey: _aio.UnaryUnaryMultiCallable[_api_key_pb2.GetCurrentApiKeyRequest, _api_key_pb2.GetCurrentApiKeyResponse]  # type: ignore[assignment]
+    """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
+    can use it to check its own configuration. Any key but a till or a pairing code may call it.
+
+    The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
+    """
+    CheckScope: _aio.UnaryUnaryMultiCallable[_api_key_pb2.CheckScopeRequest, _api_key_pb2.CheckScopeResponse]  # type: ignore[assignment]
+    """Checks that the caller has a scope, and returns the caller's user name. A session has every scope. The HTTP
+    API calls this before it serves data that it stores itself, such as webhook endpoints.
+
+    The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
+    """
+    PairTill: _aio.UnaryUnaryMultiCallable[_api_key_pb2.PairTillRequest, _api_key_pb2.PairTillResponse]  # type: ignore[assignment]
+    """Exchanges the pairing code that makes this call for the key of a till, which has the same name and never
+    expires. A pairing code is an API key with `SCOPE_PAIRING`, and can be exchanged only once. If you receive no
+    response, revoke the till and create another code.
+
+    Errors:
+
+    - `UNAUTHENTICATED`: the code was already used, was revoked or has expired.
+    - `PERMISSION_DENIED`: the caller is not a pairing code, or its owner is no longer a merchant.
+    """
+
+class ApiKeyServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets customers manage their own API keys. Creating, listing and revoking keys requires a session, so an API key
+    cannot be used to create a key with more permissions.
+    """
+
+    @_abc_1.abstractmethod
     def CreateApiKey(
         self,
-        request: interbank.v1.api_key_pb2.CreateApiKeyRequest,
+        request: _api_key_pb2.CreateApiKeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.CreateApiKeyResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.CreateApiKeyResponse]]:
+    ) -> _typing.Union[_api_key_pb2.CreateApiKeyResponse, _abc.Awaitable[_api_key_pb2.CreateApiKeyResponse]]:
         """Creates an API key and returns its secret, which cannot be retrieved later. The call is not idempotent. If you
         receive no response, list your keys and revoke the key whose secret you did not receive.
 
@@ -285,22 +158,22 @@ class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a field is invalid.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListApiKeys(
         self,
-        request: interbank.v1.api_key_pb2.ListApiKeysRequest,
+        request: _api_key_pb2.ListApiKeysRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.ListApiKeysResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.ListApiKeysResponse]]:
+    ) -> _typing.Union[_api_key_pb2.ListApiKeysResponse, _abc.Awaitable[_api_key_pb2.ListApiKeysResponse]]:
         """Returns the caller's active API keys, and at least the ten most recent keys that are no longer active, newest
         first. Secrets are never returned.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RevokeApiKey(
         self,
-        request: interbank.v1.api_key_pb2.RevokeApiKeyRequest,
+        request: _api_key_pb2.RevokeApiKeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.RevokeApiKeyResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.RevokeApiKeyResponse]]:
+    ) -> _typing.Union[_api_key_pb2.RevokeApiKeyResponse, _abc.Awaitable[_api_key_pb2.RevokeApiKeyResponse]]:
         """Permanently revokes one of the caller's API keys. Streams that were opened with the key are closed, and
         webhook endpoints that were set up with it are suspended.
 
@@ -308,36 +181,36 @@ class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
         receives `PERMISSION_DENIED` for any other ID.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetCurrentApiKey(
         self,
-        request: interbank.v1.api_key_pb2.GetCurrentApiKeyRequest,
+        request: _api_key_pb2.GetCurrentApiKeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.GetCurrentApiKeyResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.GetCurrentApiKeyResponse]]:
+    ) -> _typing.Union[_api_key_pb2.GetCurrentApiKeyResponse, _abc.Awaitable[_api_key_pb2.GetCurrentApiKeyResponse]]:
         """Returns the API key that made this call, together with its owner's accounts and merchant registration. A shop
         can use it to check its own configuration. Any key but a till or a pairing code may call it.
 
         The call fails with `NOT_FOUND` if it is made with a session token instead of an API key.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CheckScope(
         self,
-        request: interbank.v1.api_key_pb2.CheckScopeRequest,
+        request: _api_key_pb2.CheckScopeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.CheckScopeResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.CheckScopeResponse]]:
+    ) -> _typing.Union[_api_key_pb2.CheckScopeResponse, _abc.Awaitable[_api_key_pb2.CheckScopeResponse]]:
         """Checks that the caller has a scope, and returns the caller's user name. A session has every scope. The HTTP
         API calls this before it serves data that it stores itself, such as webhook endpoints.
 
         The call fails with `PERMISSION_DENIED` if the caller's API key lacks the scope.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PairTill(
         self,
-        request: interbank.v1.api_key_pb2.PairTillRequest,
+        request: _api_key_pb2.PairTillRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.PairTillResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.PairTillResponse]]:
+    ) -> _typing.Union[_api_key_pb2.PairTillResponse, _abc.Awaitable[_api_key_pb2.PairTillResponse]]:
         """Exchanges the pairing code that makes this call for the key of a till, which has the same name and never
         expires. A pairing code is an API key with `SCOPE_PAIRING`, and can be exchanged only once. If you receive no
         response, revoke the till and create another code.
@@ -348,109 +221,59 @@ class ApiKeyServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the caller is not a pairing code, or its owner is no longer a merchant.
         """
 
-def add_ApiKeyServiceServicer_to_server(servicer: ApiKeyServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ApiKeyServiceServicer_to_server(servicer: ApiKeyServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
-_ApiKeyAdminServiceListUserApiKeysType = typing_extensions.TypeVar(
-    '_ApiKeyAdminServiceListUserApiKeysType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListUserApiKeysRequest,
-        interbank.v1.api_key_pb2.ListUserApiKeysResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListUserApiKeysRequest,
-        interbank.v1.api_key_pb2.ListUserApiKeysResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListUserApiKeysRequest,
-        interbank.v1.api_key_pb2.ListUserApiKeysResponse,
-    ],
-)
-
-_ApiKeyAdminServiceRevokeUserApiKeyType = typing_extensions.TypeVar(
-    '_ApiKeyAdminServiceRevokeUserApiKeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeUserApiKeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeUserApiKeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeUserApiKeyResponse,
-    ],
-)
-
-class ApiKeyAdminServiceStub(typing.Generic[_ApiKeyAdminServiceListUserApiKeysType, _ApiKeyAdminServiceRevokeUserApiKeyType]):
+class ApiKeyAdminServiceStub:
     """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users."""
 
-    @typing.overload
-    def __init__(self: ApiKeyAdminServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.ListUserApiKeysRequest,
-            interbank.v1.api_key_pb2.ListUserApiKeysResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
-            interbank.v1.api_key_pb2.RevokeUserApiKeyResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ApiKeyAdminServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.ListUserApiKeysRequest,
-            interbank.v1.api_key_pb2.ListUserApiKeysResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
-            interbank.v1.api_key_pb2.RevokeUserApiKeyResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListUserApiKeys: _ApiKeyAdminServiceListUserApiKeysType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ApiKeyAdminServiceAsyncStub: ...
+    ListUserApiKeys: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.ListUserApiKeysRequest, _api_key_pb2.ListUserApiKeysResponse]
     """Returns a user's active API keys, and at least the ten most recent keys that are no longer active, newest
     first. The call fails with `NOT_FOUND` if the user does not exist.
     """
-
-    RevokeUserApiKey: _ApiKeyAdminServiceRevokeUserApiKeyType
+    RevokeUserApiKey: _grpc.UnaryUnaryMultiCallable[_api_key_pb2.RevokeUserApiKeyRequest, _api_key_pb2.RevokeUserApiKeyResponse]
     """Permanently revokes one of a user's API keys, with the same effects as `ApiKeyService.RevokeApiKey`. The call
     fails with `NOT_FOUND` if the user or the key does not exist.
     """
 
-ApiKeyAdminServiceAsyncStub: typing_extensions.TypeAlias = ApiKeyAdminServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.ListUserApiKeysRequest,
-        interbank.v1.api_key_pb2.ListUserApiKeysResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
-        interbank.v1.api_key_pb2.RevokeUserApiKeyResponse,
-    ],
-]
-
-class ApiKeyAdminServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ApiKeyAdminServiceAsyncStub(ApiKeyAdminServiceStub):
     """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users."""
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListUserApiKeys: _aio.UnaryUnaryMultiCallable[_api_key_pb2.ListUserApiKeysRequest, _api_key_pb2.ListUserApiKeysResponse]  # type: ignore[assignment]
+    """Returns a user's active API keys, and at least the ten most recent keys that are no longer active, newest
+    first. The call fails with `NOT_FOUND` if the user does not exist.
+    """
+    RevokeUserApiKey: _aio.UnaryUnaryMultiCallable[_api_key_pb2.RevokeUserApiKeyRequest, _api_key_pb2.RevokeUserApiKeyResponse]  # type: ignore[assignment]
+    """Permanently revokes one of a user's API keys, with the same effects as `ApiKeyService.RevokeApiKey`. The call
+    fails with `NOT_FOUND` if the user or the key does not exist.
+    """
+
+class ApiKeyAdminServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators list and revoke the API keys of any user. Operators cannot create keys for users."""
+
+    @_abc_1.abstractmethod
     def ListUserApiKeys(
         self,
-        request: interbank.v1.api_key_pb2.ListUserApiKeysRequest,
+        request: _api_key_pb2.ListUserApiKeysRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.ListUserApiKeysResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.ListUserApiKeysResponse]]:
+    ) -> _typing.Union[_api_key_pb2.ListUserApiKeysResponse, _abc.Awaitable[_api_key_pb2.ListUserApiKeysResponse]]:
         """Returns a user's active API keys, and at least the ten most recent keys that are no longer active, newest
         first. The call fails with `NOT_FOUND` if the user does not exist.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RevokeUserApiKey(
         self,
-        request: interbank.v1.api_key_pb2.RevokeUserApiKeyRequest,
+        request: _api_key_pb2.RevokeUserApiKeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.api_key_pb2.RevokeUserApiKeyResponse, collections.abc.Awaitable[interbank.v1.api_key_pb2.RevokeUserApiKeyResponse]]:
+    ) -> _typing.Union[_api_key_pb2.RevokeUserApiKeyResponse, _abc.Awaitable[_api_key_pb2.RevokeUserApiKeyResponse]]:
         """Permanently revokes one of a user's API keys, with the same effects as `ApiKeyService.RevokeApiKey`. The call
         fails with `NOT_FOUND` if the user or the key does not exist.
         """
 
-def add_ApiKeyAdminServiceServicer_to_server(servicer: ApiKeyAdminServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ApiKeyAdminServiceServicer_to_server(servicer: ApiKeyAdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -11,65 +11,78 @@ Each page uses the same canonical encoding that the hash chain covers, which is 
 fields that have their default value are omitted.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import interbank.v1.bank_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import bank_pb2 as _bank_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 13):
+    from warnings import deprecated as _deprecated
+else:
+    from typing_extensions import deprecated as _deprecated
 
-@typing.final
-class ReadSnapshotRequest(google.protobuf.message.Message):
+DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class ReadSnapshotRequest(_message.Message):
     """The request message of `ReadSnapshot`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    INCLUDE_PASSWORDS_FIELD_NUMBER: builtins.int
-    VERIFY_FROM_FIELD_NUMBER: builtins.int
-    CREATE_FIELD_NUMBER: builtins.int
-    SUMMARIES_AFTER_FIELD_NUMBER: builtins.int
-    CHECK_FROM_FIELD_NUMBER: builtins.int
-    TABLES_FROM_FIELD_NUMBER: builtins.int
-    snapshot_number: builtins.int
+    SNAPSHOT_NUMBER_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    INCLUDE_PASSWORDS_FIELD_NUMBER: _builtins.int
+    VERIFY_FROM_FIELD_NUMBER: _builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    SUMMARIES_AFTER_FIELD_NUMBER: _builtins.int
+    CHECK_FROM_FIELD_NUMBER: _builtins.int
+    TABLES_FROM_FIELD_NUMBER: _builtins.int
+    snapshot_number: _builtins.int
     """The number of a snapshot that was created with `retain_state`. A bank retains its three most recent such
     snapshots. The gateway ignores this field.
     """
-    start: builtins.int
+    start: _builtins.int
     """The `next_start` of the previous page, or 0 for the first page."""
-    include_passwords: builtins.bool
-    """Replaced by `tables_from`. The gateway rejects a request that sets this field with `INVALID_ARGUMENT`."""
-    verify_from: builtins.int
+    @_builtins.property
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def include_passwords(self) -> _builtins.bool:
+        """Replaced by `tables_from`. The gateway rejects a request that sets this field with `INVALID_ARGUMENT`."""
+
+    @include_passwords.setter
+    @_deprecated("""This field has been marked as deprecated using proto field options.""")
+    def include_passwords(self, value: _builtins.bool) -> None:
+        """Replaced by `tables_from`. The gateway rejects a request that sets this field with `INVALID_ARGUMENT`."""
+
+    verify_from: _builtins.int
     """If this is not 0, the node returns no state. Instead, it verifies the checksums of a few megabytes of its SQLite
     file, starting at this database page. The first database page is number 1.
     """
-    create: builtins.bool
+    create: _builtins.bool
     """If true, a bank first takes a snapshot of its own ledger, and retains it under `snapshot_number`, which the
     caller chooses at random. A recovery uses this while no gateway runs. The call fails with `FAILED_PRECONDITION`
     if a gateway is connected to the bank. The gateway ignores this field.
     """
-    check_from: builtins.bytes
+    check_from: _builtins.bytes
     """If this is set, the gateway returns no state. Instead, it compares one page of its derived tables, such as the
     users' histories, with its records. Pass an empty value at first, and then each `next_check_from`. Banks ignore
     this field.
     """
-    tables_from: builtins.bytes
+    tables_from: _builtins.bytes
     """If this is set, the gateway returns no state. Instead, `page` is an array of
     `nodes.storage.gateway_changes.RowChange` with the next rows of the tables that only a backup needs. They include
     the password hashes, so the gateway records the request in its audit log. Pass an empty value at first, and then
     each `next_tables_from`. Banks ignore this field.
     """
-    @property
+    @_builtins.property
     def summaries_after(self) -> Global___TurnoverKey:
         """If this is set, the gateway returns no state. Instead, `page` is a `nodes.core.history.records.SummaryPage` with the
         sums from which statements are computed, beginning after this row. Banks ignore this field.
@@ -79,246 +92,283 @@ class ReadSnapshotRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        snapshot_number: builtins.int = ...,
-        start: builtins.int = ...,
-        include_passwords: builtins.bool = ...,
-        verify_from: builtins.int = ...,
-        create: builtins.bool = ...,
+        snapshot_number: _builtins.int = ...,
+        start: _builtins.int = ...,
+        include_passwords: _builtins.bool = ...,
+        verify_from: _builtins.int = ...,
+        create: _builtins.bool = ...,
         summaries_after: Global___TurnoverKey | None = ...,
-        check_from: builtins.bytes | None = ...,
-        tables_from: builtins.bytes | None = ...,
+        check_from: _builtins.bytes | None = ...,
+        tables_from: _builtins.bytes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "summaries_after", b"summaries_after", "tables_from", b"tables_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "tables_from", b"tables_from", "verify_from", b"verify_from"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_check_from", b"_check_from"]) -> typing.Literal["check_from"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_tables_from", b"_tables_from"]) -> typing.Literal["tables_from"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "summaries_after", b"summaries_after", "tables_from", b"tables_from"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_check_from", b"_check_from", "_tables_from", b"_tables_from", "check_from", b"check_from", "create", b"create", "include_passwords", b"include_passwords", "snapshot_number", b"snapshot_number", "start", b"start", "summaries_after", b"summaries_after", "tables_from", b"tables_from", "verify_from", b"verify_from"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__check_from: _TypeAlias = _typing.Literal["check_from"]  # noqa: Y015
+    _WhichOneofArgType__check_from: _TypeAlias = _typing.Literal["_check_from", b"_check_from"]  # noqa: Y015
+    _WhichOneofReturnType__tables_from: _TypeAlias = _typing.Literal["tables_from"]  # noqa: Y015
+    _WhichOneofArgType__tables_from: _TypeAlias = _typing.Literal["_tables_from", b"_tables_from"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__check_from) -> _WhichOneofReturnType__check_from | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tables_from) -> _WhichOneofReturnType__tables_from | None: ...
 
-Global___ReadSnapshotRequest: typing_extensions.TypeAlias = ReadSnapshotRequest
+Global___ReadSnapshotRequest: _TypeAlias = ReadSnapshotRequest  # noqa: Y015
 
-@typing.final
-class TurnoverKey(google.protobuf.message.Message):
+@_typing.final
+class TurnoverKey(_message.Message):
     """Identifies a row of the gateway's daily turnover. The rows are ordered by these fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DAY_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    IS_CREDIT_FIELD_NUMBER: builtins.int
-    day: builtins.int
+    DAY_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    IS_CREDIT_FIELD_NUMBER: _builtins.int
+    day: _builtins.int
     """The number of days since 1 January 1970, in UTC. For the first page, pass the lowest 64-bit number, and leave
     the other fields empty.
     """
-    user: builtins.str
+    user: _builtins.str
     """The owner of the account."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank of the account."""
-    is_credit: builtins.int
+    is_credit: _builtins.int
     """1 for the account's credits, and 0 for its debits."""
     def __init__(
         self,
         *,
-        day: builtins.int = ...,
-        user: builtins.str = ...,
-        bank: builtins.str = ...,
-        is_credit: builtins.int = ...,
+        day: _builtins.int = ...,
+        user: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        is_credit: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "day", b"day", "is_credit", b"is_credit", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "day", b"day", "is_credit", b"is_credit", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TurnoverKey: typing_extensions.TypeAlias = TurnoverKey
+Global___TurnoverKey: _TypeAlias = TurnoverKey  # noqa: Y015
 
-@typing.final
-class ReadSnapshotResponse(google.protobuf.message.Message):
+@_typing.final
+class ReadSnapshotResponse(_message.Message):
     """The response message of `ReadSnapshot`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_FIELD_NUMBER: builtins.int
-    NEXT_START_FIELD_NUMBER: builtins.int
-    NEXT_VERIFY_FROM_FIELD_NUMBER: builtins.int
-    DAMAGE_FIELD_NUMBER: builtins.int
-    CREATED_FIELD_NUMBER: builtins.int
-    PROOF_FIELD_NUMBER: builtins.int
-    CHECK_ERRORS_FIELD_NUMBER: builtins.int
-    NEXT_CHECK_FROM_FIELD_NUMBER: builtins.int
-    NEXT_TABLES_FROM_FIELD_NUMBER: builtins.int
-    page: builtins.bytes
+    PAGE_FIELD_NUMBER: _builtins.int
+    NEXT_START_FIELD_NUMBER: _builtins.int
+    NEXT_VERIFY_FROM_FIELD_NUMBER: _builtins.int
+    DAMAGE_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
+    CHECK_ERRORS_FIELD_NUMBER: _builtins.int
+    NEXT_CHECK_FROM_FIELD_NUMBER: _builtins.int
+    NEXT_TABLES_FROM_FIELD_NUMBER: _builtins.int
+    page: _builtins.bytes
     """The page, as a `nodes.audit.service.StatePage` encoded in MessagePack."""
-    next_start: builtins.int
+    next_start: _builtins.int
     """The value to pass as `start` to request the next page. It is 0 on the last page."""
-    next_verify_from: builtins.int
+    next_verify_from: _builtins.int
     """The value to pass as `verify_from` to continue the verification. It is 0 if nothing is left to verify."""
-    damage: builtins.str
+    damage: _builtins.str
     """A description of the damage that the verification has found, or empty if it has found none."""
-    proof: builtins.bytes
+    proof: _builtins.bytes
     """The bank's newest proof of the gateway's chain head, if the request has set `create`."""
-    next_check_from: builtins.bytes
+    next_check_from: _builtins.bytes
     """The value to pass as `check_from` to continue that check. It is empty if nothing is left to check."""
-    next_tables_from: builtins.bytes
+    next_tables_from: _builtins.bytes
     """The value to pass as `tables_from` to request the next rows. It is empty if no rows are left."""
-    @property
-    def created(self) -> interbank.v1.bank_pb2.BankSnapshot:
+    @_builtins.property
+    def created(self) -> _bank_pb2.BankSnapshot:
         """The bank's new snapshot, if the request has set `create`."""
 
-    @property
-    def check_errors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def check_errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The differences that the gateway has found, if the request has set `check_from`."""
 
     def __init__(
         self,
         *,
-        page: builtins.bytes = ...,
-        next_start: builtins.int = ...,
-        next_verify_from: builtins.int = ...,
-        damage: builtins.str = ...,
-        created: interbank.v1.bank_pb2.BankSnapshot | None = ...,
-        proof: builtins.bytes = ...,
-        check_errors: collections.abc.Iterable[builtins.str] | None = ...,
-        next_check_from: builtins.bytes = ...,
-        next_tables_from: builtins.bytes = ...,
+        page: _builtins.bytes = ...,
+        next_start: _builtins.int = ...,
+        next_verify_from: _builtins.int = ...,
+        damage: _builtins.str = ...,
+        created: _bank_pb2.BankSnapshot | None = ...,
+        proof: _builtins.bytes = ...,
+        check_errors: _abc.Iterable[_builtins.str] | None = ...,
+        next_check_from: _builtins.bytes = ...,
+        next_tables_from: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created", b"created"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["check_errors", b"check_errors", "created", b"created", "damage", b"damage", "next_check_from", b"next_check_from", "next_start", b"next_start", "next_tables_from", b"next_tables_from", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created", b"created"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_errors", b"check_errors", "created", b"created", "damage", b"damage", "next_check_from", b"next_check_from", "next_start", b"next_start", "next_tables_from", b"next_tables_from", "next_verify_from", b"next_verify_from", "page", b"page", "proof", b"proof"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadSnapshotResponse: typing_extensions.TypeAlias = ReadSnapshotResponse
+Global___ReadSnapshotResponse: _TypeAlias = ReadSnapshotResponse  # noqa: Y015
 
-@typing.final
-class ReadRecordsRequest(google.protobuf.message.Message):
+@_typing.final
+class ReadRecordsRequest(_message.Message):
     """Requests the first page of the records in a range of sequence numbers."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    UNTIL_FIELD_NUMBER: builtins.int
-    after: builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
     """Only records whose sequence number is greater than this value are returned."""
-    until: builtins.int
+    until: _builtins.int
     """Only records whose sequence number is less than or equal to this value are returned."""
     def _unary_response(self) -> ReadRecordsResponse: ...
     def __init__(
         self,
         *,
-        after: builtins.int = ...,
-        until: builtins.int = ...,
+        after: _builtins.int = ...,
+        until: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "until", b"until"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRecordsRequest: typing_extensions.TypeAlias = ReadRecordsRequest
+Global___ReadRecordsRequest: _TypeAlias = ReadRecordsRequest  # noqa: Y015
 
-@typing.final
-class ReadRecordsResponse(google.protobuf.message.Message):
+@_typing.final
+class ReadRecordsResponse(_message.Message):
     """The response message of `ReadRecords`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_FIELD_NUMBER: builtins.int
-    SHORTENED_TO_FIELD_NUMBER: builtins.int
-    page: builtins.bytes
+    PAGE_FIELD_NUMBER: _builtins.int
+    SHORTENED_TO_FIELD_NUMBER: _builtins.int
+    page: _builtins.bytes
     """The records, as a MessagePack array. The gateway returns `nodes.core.models.Decision` records, and a bank
     returns `nodes.core.ledger.Entry` records.
     """
-    shortened_to: builtins.int
+    shortened_to: _builtins.int
     """If the page was cut short to fit into one message, the sequence number of its last record. Otherwise, it is 0."""
     def __init__(
         self,
         *,
-        page: builtins.bytes = ...,
-        shortened_to: builtins.int = ...,
+        page: _builtins.bytes = ...,
+        shortened_to: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page", b"page", "shortened_to", b"shortened_to"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page", "shortened_to", b"shortened_to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRecordsResponse: typing_extensions.TypeAlias = ReadRecordsResponse
+Global___ReadRecordsResponse: _TypeAlias = ReadRecordsResponse  # noqa: Y015
 
-@typing.final
-class FindRecordsRequest(google.protobuf.message.Message):
+@_typing.final
+class FindRecordsRequest(_message.Message):
     """Requests the first page of the decisions that are related to some payment IDs. A decision is related if it has
     one of the IDs, or if it is committed and refers to a transaction that has one of them.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_IDS_FIELD_NUMBER: builtins.int
-    AFTER_FIELD_NUMBER: builtins.int
-    UNTIL_FIELD_NUMBER: builtins.int
-    after: builtins.int
+    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
     """Only decisions whose sequence number is greater than this value are returned."""
-    until: builtins.int
+    until: _builtins.int
     """Only decisions whose sequence number is less than or equal to this value are returned."""
-    @property
-    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The payment IDs to look for: at most 4,000 IDs of 16 bytes each."""
 
     def _unary_response(self) -> FindRecordsResponse: ...
     def __init__(
         self,
         *,
-        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
-        after: builtins.int = ...,
-        until: builtins.int = ...,
+        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        after: _builtins.int = ...,
+        until: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "payment_ids", b"payment_ids", "until", b"until"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "payment_ids", b"payment_ids", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FindRecordsRequest: typing_extensions.TypeAlias = FindRecordsRequest
+Global___FindRecordsRequest: _TypeAlias = FindRecordsRequest  # noqa: Y015
 
-@typing.final
-class FindRecordsResponse(google.protobuf.message.Message):
+@_typing.final
+class FindRecordsResponse(_message.Message):
     """The response message of `FindRecords`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_FIELD_NUMBER: builtins.int
-    page: builtins.bytes
+    PAGE_FIELD_NUMBER: _builtins.int
+    page: _builtins.bytes
     """The matching decisions, oldest first, as a MessagePack array of `nodes.core.models.Decision` records. The
     array is empty if there are no more matches.
     """
     def __init__(
         self,
         *,
-        page: builtins.bytes = ...,
+        page: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FindRecordsResponse: typing_extensions.TypeAlias = FindRecordsResponse
+Global___FindRecordsResponse: _TypeAlias = FindRecordsResponse  # noqa: Y015
 
-@typing.final
-class ReadChainRequest(google.protobuf.message.Message):
+@_typing.final
+class ReadChainRequest(_message.Message):
     """Requests the first page of the hash chain entries in a range of entry numbers."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    UNTIL_FIELD_NUMBER: builtins.int
-    after: builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    after: _builtins.int
     """Only chain entries whose number is greater than this value are returned."""
-    until: builtins.int
+    until: _builtins.int
     """Only chain entries whose number is less than or equal to this value are returned."""
     def _unary_response(self) -> ReadChainResponse: ...
     def __init__(
         self,
         *,
-        after: builtins.int = ...,
-        until: builtins.int = ...,
+        after: _builtins.int = ...,
+        until: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "until", b"until"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "until", b"until"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadChainRequest: typing_extensions.TypeAlias = ReadChainRequest
+Global___ReadChainRequest: _TypeAlias = ReadChainRequest  # noqa: Y015
 
-@typing.final
-class ReadChainResponse(google.protobuf.message.Message):
+@_typing.final
+class ReadChainResponse(_message.Message):
     """The response message of `ReadChain`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_FIELD_NUMBER: builtins.int
-    page: builtins.bytes
+    PAGE_FIELD_NUMBER: _builtins.int
+    page: _builtins.bytes
     """The page, as a `nodes.core.history.hash_chain.ChainPage` encoded in MessagePack."""
     def __init__(
         self,
         *,
-        page: builtins.bytes = ...,
+        page: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadChainResponse: typing_extensions.TypeAlias = ReadChainResponse
+Global___ReadChainResponse: _TypeAlias = ReadChainResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import audit_pb2 as interbank_dot_v1_dot_audit__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/audit_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/audit_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class AuditServiceStub(object):
+class AuditServiceStub:
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
 
     Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
@@ -59,7 +59,7 @@ class AuditServiceStub(object):
                 _registered_method=True)
 
 
-class AuditServiceServicer(object):
+class AuditServiceServicer:
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
 
     Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
@@ -137,7 +137,7 @@ def add_AuditServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class AuditService(object):
+class AuditService:
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
 
     Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.

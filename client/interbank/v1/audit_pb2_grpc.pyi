@@ -11,139 +11,40 @@ Each page uses the same canonical encoding that the hash chain covers, which is 
 fields that have their default value are omitted.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.audit_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import audit_pb2 as _audit_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_AuditServiceReadSnapshotType = typing_extensions.TypeVar(
-    '_AuditServiceReadSnapshotType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadSnapshotRequest,
-        interbank.v1.audit_pb2.ReadSnapshotResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadSnapshotRequest,
-        interbank.v1.audit_pb2.ReadSnapshotResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadSnapshotRequest,
-        interbank.v1.audit_pb2.ReadSnapshotResponse,
-    ],
-)
 
-_AuditServiceReadRecordsType = typing_extensions.TypeVar(
-    '_AuditServiceReadRecordsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadRecordsRequest,
-        interbank.v1.audit_pb2.ReadRecordsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadRecordsRequest,
-        interbank.v1.audit_pb2.ReadRecordsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadRecordsRequest,
-        interbank.v1.audit_pb2.ReadRecordsResponse,
-    ],
-)
-
-_AuditServiceFindRecordsType = typing_extensions.TypeVar(
-    '_AuditServiceFindRecordsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.FindRecordsRequest,
-        interbank.v1.audit_pb2.FindRecordsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.FindRecordsRequest,
-        interbank.v1.audit_pb2.FindRecordsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.FindRecordsRequest,
-        interbank.v1.audit_pb2.FindRecordsResponse,
-    ],
-)
-
-_AuditServiceReadChainType = typing_extensions.TypeVar(
-    '_AuditServiceReadChainType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadChainRequest,
-        interbank.v1.audit_pb2.ReadChainResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadChainRequest,
-        interbank.v1.audit_pb2.ReadChainResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadChainRequest,
-        interbank.v1.audit_pb2.ReadChainResponse,
-    ],
-)
-
-class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServiceReadRecordsType, _AuditServiceFindRecordsType, _AuditServiceReadChainType]):
+class AuditServiceStub:
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
 
     Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
     """
 
-    @typing.overload
-    def __init__(self: AuditServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.ReadSnapshotRequest,
-            interbank.v1.audit_pb2.ReadSnapshotResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.ReadRecordsRequest,
-            interbank.v1.audit_pb2.ReadRecordsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.FindRecordsRequest,
-            interbank.v1.audit_pb2.FindRecordsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.ReadChainRequest,
-            interbank.v1.audit_pb2.ReadChainResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: AuditServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.ReadSnapshotRequest,
-            interbank.v1.audit_pb2.ReadSnapshotResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.ReadRecordsRequest,
-            interbank.v1.audit_pb2.ReadRecordsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.FindRecordsRequest,
-            interbank.v1.audit_pb2.FindRecordsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.audit_pb2.ReadChainRequest,
-            interbank.v1.audit_pb2.ReadChainResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ReadSnapshot: _AuditServiceReadSnapshotType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> AuditServiceAsyncStub: ...
+    ReadSnapshot: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReadSnapshotRequest, _audit_pb2.ReadSnapshotResponse]
     """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
     and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
     recoveries, settlement windows and users.
@@ -151,13 +52,11 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
     The call fails with `ABORTED` if the bank no longer retains the snapshot. Create a new snapshot and start
     again.
     """
-
-    ReadRecords: _AuditServiceReadRecordsType
+    ReadRecords: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReadRecordsRequest, _audit_pb2.ReadRecordsResponse]
     """Returns a page of the node's append-only records. For the gateway, these are its decisions on transactions.
     For a bank, they are its journal entries.
     """
-
-    FindRecords: _AuditServiceFindRecordsType
+    FindRecords: _grpc.UnaryUnaryMultiCallable[_audit_pb2.FindRecordsRequest, _audit_pb2.FindRecordsResponse]
     """Returns older decisions that an incremental audit needs in order to check newer ones. For example, checking a
     refund requires the original payment and its earlier refunds.
 
@@ -166,43 +65,57 @@ class AuditServiceStub(typing.Generic[_AuditServiceReadSnapshotType, _AuditServi
     - `UNIMPLEMENTED`: the node is a bank. Only the gateway supports this call.
     - `INVALID_ARGUMENT`: the request contains more than 4,000 payment IDs.
     """
-
-    ReadChain: _AuditServiceReadChainType
+    ReadChain: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ReadChainRequest, _audit_pb2.ReadChainResponse]
     """Returns a page of the hash chain that covers the node's records, together with the checkpoints that the node
     has stored of its peers' chains.
     """
 
-AuditServiceAsyncStub: typing_extensions.TypeAlias = AuditServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadSnapshotRequest,
-        interbank.v1.audit_pb2.ReadSnapshotResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadRecordsRequest,
-        interbank.v1.audit_pb2.ReadRecordsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.FindRecordsRequest,
-        interbank.v1.audit_pb2.FindRecordsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.audit_pb2.ReadChainRequest,
-        interbank.v1.audit_pb2.ReadChainResponse,
-    ],
-]
-
-class AuditServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class AuditServiceAsyncStub(AuditServiceStub):
     """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
 
     Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ReadSnapshot: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReadSnapshotRequest, _audit_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
+    """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
+    and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
+    recoveries, settlement windows and users.
+
+    The call fails with `ABORTED` if the bank no longer retains the snapshot. Create a new snapshot and start
+    again.
+    """
+    ReadRecords: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReadRecordsRequest, _audit_pb2.ReadRecordsResponse]  # type: ignore[assignment]
+    """Returns a page of the node's append-only records. For the gateway, these are its decisions on transactions.
+    For a bank, they are its journal entries.
+    """
+    FindRecords: _aio.UnaryUnaryMultiCallable[_audit_pb2.FindRecordsRequest, _audit_pb2.FindRecordsResponse]  # type: ignore[assignment]
+    """Returns older decisions that an incremental audit needs in order to check newer ones. For example, checking a
+    refund requires the original payment and its earlier refunds.
+
+    Errors:
+
+    - `UNIMPLEMENTED`: the node is a bank. Only the gateway supports this call.
+    - `INVALID_ARGUMENT`: the request contains more than 4,000 payment IDs.
+    """
+    ReadChain: _aio.UnaryUnaryMultiCallable[_audit_pb2.ReadChainRequest, _audit_pb2.ReadChainResponse]  # type: ignore[assignment]
+    """Returns a page of the hash chain that covers the node's records, together with the checkpoints that the node
+    has stored of its peers' chains.
+    """
+
+class AuditServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets an audit or a backup read a node's records. The gateway and every bank serve it.
+
+    Only a bank accepts the gateway's certificate, with which a recovery of the gateway reads the surviving ledgers.
+    """
+
+    @_abc_1.abstractmethod
     def ReadSnapshot(
         self,
-        request: interbank.v1.audit_pb2.ReadSnapshotRequest,
+        request: _audit_pb2.ReadSnapshotRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.audit_pb2.ReadSnapshotResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadSnapshotResponse]]:
+    ) -> _typing.Union[_audit_pb2.ReadSnapshotResponse, _abc.Awaitable[_audit_pb2.ReadSnapshotResponse]]:
         """Returns a page of the node's state other than its decisions or journal entries. A bank returns its accounts
         and holds as of a snapshot. The gateway returns its current records of contradictions, manual decisions,
         recoveries, settlement windows and users.
@@ -211,22 +124,22 @@ class AuditServiceServicer(metaclass=abc.ABCMeta):
         again.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReadRecords(
         self,
-        request: interbank.v1.audit_pb2.ReadRecordsRequest,
+        request: _audit_pb2.ReadRecordsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.audit_pb2.ReadRecordsResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadRecordsResponse]]:
+    ) -> _typing.Union[_audit_pb2.ReadRecordsResponse, _abc.Awaitable[_audit_pb2.ReadRecordsResponse]]:
         """Returns a page of the node's append-only records. For the gateway, these are its decisions on transactions.
         For a bank, they are its journal entries.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def FindRecords(
         self,
-        request: interbank.v1.audit_pb2.FindRecordsRequest,
+        request: _audit_pb2.FindRecordsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.audit_pb2.FindRecordsResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.FindRecordsResponse]]:
+    ) -> _typing.Union[_audit_pb2.FindRecordsResponse, _abc.Awaitable[_audit_pb2.FindRecordsResponse]]:
         """Returns older decisions that an incremental audit needs in order to check newer ones. For example, checking a
         refund requires the original payment and its earlier refunds.
 
@@ -236,14 +149,14 @@ class AuditServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: the request contains more than 4,000 payment IDs.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReadChain(
         self,
-        request: interbank.v1.audit_pb2.ReadChainRequest,
+        request: _audit_pb2.ReadChainRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.audit_pb2.ReadChainResponse, collections.abc.Awaitable[interbank.v1.audit_pb2.ReadChainResponse]]:
+    ) -> _typing.Union[_audit_pb2.ReadChainResponse, _abc.Awaitable[_audit_pb2.ReadChainResponse]]:
         """Returns a page of the hash chain that covers the node's records, together with the checkpoints that the node
         has stored of its peers' chains.
         """
 
-def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_AuditServiceServicer_to_server(servicer: AuditServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -12,31 +12,31 @@ One round of this protocol is called an **attempt**, and belongs to one **epoch*
 counter that increases each time the gateway starts or a new leader takes over.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import interbank.v1.checkout_pb2
-import interbank.v1.clock_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import checkout_pb2 as _checkout_pb2
+from interbank.v1 import clock_pb2 as _clock_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _VoteKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _VoteKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_VoteKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _VoteKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_VoteKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     VOTE_KIND_UNSPECIFIED: _VoteKind.ValueType  # 0
     VOTE_KIND_YES: _VoteKind.ValueType  # 1
     """The bank can carry out the transaction. It has placed a hold, and waits for the gateway's decision."""
@@ -59,14 +59,14 @@ VOTE_KIND_COMMITTED: VoteKind.ValueType  # 3
 """The bank has already committed this attempt."""
 VOTE_KIND_ABORTED: VoteKind.ValueType  # 4
 """The bank has already aborted this attempt."""
-Global___VoteKind: typing_extensions.TypeAlias = VoteKind
+Global___VoteKind: _TypeAlias = VoteKind  # noqa: Y015
 
 class _TransactionState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _TransactionStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _TransactionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TransactionState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     TRANSACTION_STATE_UNSPECIFIED: _TransactionState.ValueType  # 0
     TRANSACTION_STATE_PREPARED: _TransactionState.ValueType  # 1
     """The bank has voted yes and has placed a hold, but has not received the decision. The attempt is in doubt."""
@@ -85,87 +85,91 @@ TRANSACTION_STATE_COMMITTED: TransactionState.ValueType  # 2
 """The bank has committed the attempt and posted it to its journal."""
 TRANSACTION_STATE_ABORTED: TransactionState.ValueType  # 3
 """The bank has aborted the attempt. No money has moved."""
-Global___TransactionState: typing_extensions.TypeAlias = TransactionState
+Global___TransactionState: _TypeAlias = TransactionState  # noqa: Y015
 
-@typing.final
-class TransactionKey(google.protobuf.message.Message):
+@_typing.final
+class TransactionKey(_message.Message):
     """Identifies one attempt by the gateway to execute a transaction."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYER_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    payment_id: builtins.bytes
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.bytes
     """The payment ID of the transaction, as the 16 bytes of its UUID."""
-    payer: builtins.str
+    payer: _builtins.str
     """The initiator who ordered the transaction: the user name of the payer or of the payee, or `@operator` or
     `@gateway`. It is part of the key because different initiators can use the same payment ID.
     """
-    epoch: builtins.int
+    epoch: _builtins.int
     """The gateway's epoch in which the attempt was made. The epoch is a counter that increases each time the gateway
     starts or a new leader takes over.
     """
     def __init__(
         self,
         *,
-        payment_id: builtins.bytes = ...,
-        payer: builtins.str = ...,
-        epoch: builtins.int = ...,
+        payment_id: _builtins.bytes = ...,
+        payer: _builtins.str = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "payer", b"payer", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "payer", b"payer", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TransactionKey: typing_extensions.TypeAlias = TransactionKey
+Global___TransactionKey: _TypeAlias = TransactionKey  # noqa: Y015
 
-@typing.final
-class TransactRequest(google.protobuf.message.Message):
+@_typing.final
+class TransactRequest(_message.Message):
     """A batch of prepare requests and decisions that the gateway sends to a bank."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: builtins.int
-    PREPARES_FIELD_NUMBER: builtins.int
-    DECISIONS_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    HEAD_FIELD_NUMBER: builtins.int
-    SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
-    RETAIN_STATE_FIELD_NUMBER: builtins.int
-    TOKEN_KEYS_FIELD_NUMBER: builtins.int
-    PROOF_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    PREPARES_FIELD_NUMBER: _builtins.int
+    DECISIONS_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_NUMBER_FIELD_NUMBER: _builtins.int
+    RETAIN_STATE_FIELD_NUMBER: _builtins.int
+    TOKEN_KEYS_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
     """The gateway's current epoch, which applies to every prepare request in this message."""
-    number: builtins.int
+    number: _builtins.int
     """The position of this message in the stream, starting at 1. The bank acknowledges it in
     `TransactResponse.acked_number`.
     """
-    snapshot_number: builtins.int
+    snapshot_number: _builtins.int
     """If this is not 0, the message is a snapshot barrier with this number. The bank applies the message and
     responds with a `BankSnapshot` before it applies any later message.
     """
-    retain_state: builtins.bool
+    retain_state: _builtins.bool
     """If true, the bank retains its accounts and holds as of the snapshot, so that `AuditService.ReadSnapshot` can
     read them. It applies only to a snapshot barrier.
     """
-    proof: builtins.bytes
+    proof: _builtins.bytes
     """A chain head of the gateway that covers `decisions` and `head`, authenticated with an HMAC that only the gateway
     can compute. The bank stores its newest proof, and returns it in `CompareHeadsResponse.proof`.
     """
-    @property
+    @_builtins.property
     def prepares(self) -> Global___Prepares:
         """The transactions on which the bank is asked to vote."""
 
-    @property
+    @_builtins.property
     def decisions(self) -> Global___Decisions:
         """The gateway's decisions on earlier attempts. The bank applies them before `prepares`, so that a payment can
         spend money that the previous payment credited.
         """
 
-    @property
+    @_builtins.property
     def head(self) -> Global___ChainHead:
         """The newest entry of the gateway's hash chain, which the bank stores as a checkpoint."""
 
-    @property
-    def token_keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def token_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The public keys with which the bank verifies tokens, as P-256 keys in PEM format. They are included in every
         message that contains prepare requests, so that the bank learns of a new key before it sees a token signed
         with that key.
@@ -175,122 +179,132 @@ class TransactRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        epoch: builtins.int = ...,
+        epoch: _builtins.int = ...,
         prepares: Global___Prepares | None = ...,
         decisions: Global___Decisions | None = ...,
-        number: builtins.int = ...,
+        number: _builtins.int = ...,
         head: Global___ChainHead | None = ...,
-        snapshot_number: builtins.int = ...,
-        retain_state: builtins.bool = ...,
-        token_keys: collections.abc.Iterable[builtins.str] | None = ...,
-        proof: builtins.bytes = ...,
+        snapshot_number: _builtins.int = ...,
+        retain_state: _builtins.bool = ...,
+        token_keys: _abc.Iterable[_builtins.str] | None = ...,
+        proof: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions", "head", b"head", "prepares", b"prepares"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "prepares", b"prepares", "proof", b"proof", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "head", b"head", "prepares", b"prepares"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "epoch", b"epoch", "head", b"head", "number", b"number", "prepares", b"prepares", "proof", b"proof", "retain_state", b"retain_state", "snapshot_number", b"snapshot_number", "token_keys", b"token_keys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TransactRequest: typing_extensions.TypeAlias = TransactRequest
+Global___TransactRequest: _TypeAlias = TransactRequest  # noqa: Y015
 
-@typing.final
-class ChainHead(google.protobuf.message.Message):
+@_typing.final
+class ChainHead(_message.Message):
     """An entry in a node's hash chain, which is the tamper-evident record of the node's history. Unless a field states
     otherwise, it is the newest entry.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    LAST_SEQUENCE_FIELD_NUMBER: builtins.int
-    HASH_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    LAST_SEQUENCE_FIELD_NUMBER: _builtins.int
+    HASH_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The position of the entry in the chain."""
-    last_sequence: builtins.int
+    last_sequence: _builtins.int
     """The sequence number of the last record that the entry covers."""
-    hash: builtins.bytes
+    hash: _builtins.bytes
     """The hash of the entry, which also depends on all earlier entries."""
-    version: builtins.int
+    version: _builtins.int
     """The version of the record encoding that was hashed."""
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        last_sequence: builtins.int = ...,
-        hash: builtins.bytes = ...,
-        version: builtins.int = ...,
+        number: _builtins.int = ...,
+        last_sequence: _builtins.int = ...,
+        hash: _builtins.bytes = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hash", b"hash", "last_sequence", b"last_sequence", "number", b"number", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "last_sequence", b"last_sequence", "number", b"number", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChainHead: typing_extensions.TypeAlias = ChainHead
+Global___ChainHead: _TypeAlias = ChainHead  # noqa: Y015
 
-@typing.final
-class Prepares(google.protobuf.message.Message):
+@_typing.final
+class Prepares(_message.Message):
     """A batch of prepare requests, stored as parallel lists. The values at the same index in each list, except
     `tokens`, form one request. This layout is much faster to encode than one message per transaction.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class TermsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class TermsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        @_builtins.property
         def value(self) -> Global___Terms: ...
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
+            key: _builtins.int = ...,
             value: Global___Terms | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_IDS_FIELD_NUMBER: builtins.int
-    PAYERS_FIELD_NUMBER: builtins.int
-    PAYER_BANKS_FIELD_NUMBER: builtins.int
-    PAYEES_FIELD_NUMBER: builtins.int
-    PAYEE_BANKS_FIELD_NUMBER: builtins.int
-    AMOUNTS_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCIES_FIELD_NUMBER: builtins.int
-    TOKENS_FIELD_NUMBER: builtins.int
-    TOKEN_INDEXES_FIELD_NUMBER: builtins.int
-    FINGERPRINTS_FIELD_NUMBER: builtins.int
-    ACCEPTED_AT_US_FIELD_NUMBER: builtins.int
-    KINDS_FIELD_NUMBER: builtins.int
-    TERMS_FIELD_NUMBER: builtins.int
-    @property
-    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
+    PAYERS_FIELD_NUMBER: _builtins.int
+    PAYER_BANKS_FIELD_NUMBER: _builtins.int
+    PAYEES_FIELD_NUMBER: _builtins.int
+    PAYEE_BANKS_FIELD_NUMBER: _builtins.int
+    AMOUNTS_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCIES_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    TOKEN_INDEXES_FIELD_NUMBER: _builtins.int
+    FINGERPRINTS_FIELD_NUMBER: _builtins.int
+    ACCEPTED_AT_US_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The payment ID of each transaction, as 16 bytes."""
 
-    @property
-    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The user name of each payer, without the `@BANK` suffix. An empty name means the bank itself."""
 
-    @property
-    def payer_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payer_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The name of each payer's bank."""
 
-    @property
-    def payees(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payees(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The user name of each payee, without the `@BANK` suffix. An empty name means the bank itself."""
 
-    @property
-    def payee_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payee_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The name of each payee's bank."""
 
-    @property
-    def amounts_minor(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def amounts_minor(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The amount of each transaction, in minor units (paise for INR)."""
 
-    @property
-    def currencies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def currencies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The currency of each transaction, as an upper-case ISO 4217 code."""
 
-    @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The distinct bank tokens of the initiators in this batch. A bank token proves to a bank that the initiator is
         logged in, but cannot be used to call the gateway.
 
@@ -298,212 +312,227 @@ class Prepares(google.protobuf.message.Message):
         to it. A bank votes no on a transaction without valid consent.
         """
 
-    @property
-    def token_indexes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def token_indexes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each transaction, the index of its initiator's token in `tokens`."""
 
-    @property
-    def fingerprints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def fingerprints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each transaction, a checksum of the fields that its initiator requested."""
 
-    @property
-    def accepted_at_us(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def accepted_at_us(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each transaction, the time at which the gateway accepted the request, as Unix time in microseconds."""
 
-    @property
-    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.payment_pb2.TransactionKind.ValueType]:
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[_payment_pb2.TransactionKind.ValueType]:
         """The kind of each transaction. A bank rejects the whole message if it contains a kind that the bank does not
         recognize.
         """
 
-    @property
-    def terms(self) -> google.protobuf.internal.containers.MessageMap[builtins.int, Global___Terms]:
+    @_builtins.property
+    def terms(self) -> _containers.MessageMap[_builtins.int, Global___Terms]:
         """Maps the index of a request to its additional fields. A plain payment has no entry."""
 
     def __init__(
         self,
         *,
-        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
-        payers: collections.abc.Iterable[builtins.str] | None = ...,
-        payer_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        payees: collections.abc.Iterable[builtins.str] | None = ...,
-        payee_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        amounts_minor: collections.abc.Iterable[builtins.int] | None = ...,
-        currencies: collections.abc.Iterable[builtins.str] | None = ...,
-        tokens: collections.abc.Iterable[builtins.str] | None = ...,
-        token_indexes: collections.abc.Iterable[builtins.int] | None = ...,
-        fingerprints: collections.abc.Iterable[builtins.int] | None = ...,
-        accepted_at_us: collections.abc.Iterable[builtins.int] | None = ...,
-        kinds: collections.abc.Iterable[interbank.v1.payment_pb2.TransactionKind.ValueType] | None = ...,
-        terms: collections.abc.Mapping[builtins.int, Global___Terms] | None = ...,
+        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        payers: _abc.Iterable[_builtins.str] | None = ...,
+        payer_banks: _abc.Iterable[_builtins.str] | None = ...,
+        payees: _abc.Iterable[_builtins.str] | None = ...,
+        payee_banks: _abc.Iterable[_builtins.str] | None = ...,
+        amounts_minor: _abc.Iterable[_builtins.int] | None = ...,
+        currencies: _abc.Iterable[_builtins.str] | None = ...,
+        tokens: _abc.Iterable[_builtins.str] | None = ...,
+        token_indexes: _abc.Iterable[_builtins.int] | None = ...,
+        fingerprints: _abc.Iterable[_builtins.int] | None = ...,
+        accepted_at_us: _abc.Iterable[_builtins.int] | None = ...,
+        kinds: _abc.Iterable[_payment_pb2.TransactionKind.ValueType] | None = ...,
+        terms: _abc.Mapping[_builtins.int, Global___Terms] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "kinds", b"kinds", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "terms", b"terms", "token_indexes", b"token_indexes", "tokens", b"tokens"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_at_us", b"accepted_at_us", "amounts_minor", b"amounts_minor", "currencies", b"currencies", "fingerprints", b"fingerprints", "kinds", b"kinds", "payee_banks", b"payee_banks", "payees", b"payees", "payer_banks", b"payer_banks", "payers", b"payers", "payment_ids", b"payment_ids", "terms", b"terms", "token_indexes", b"token_indexes", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Prepares: typing_extensions.TypeAlias = Prepares
+Global___Prepares: _TypeAlias = Prepares  # noqa: Y015
 
-@typing.final
-class Terms(google.protobuf.message.Message):
+@_typing.final
+class Terms(_message.Message):
     """The additional fields that only some kinds of transaction have."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REFERENCE_FIELD_NUMBER: builtins.int
-    INITIATOR_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_US_FIELD_NUMBER: builtins.int
-    RELEASED_MINOR_FIELD_NUMBER: builtins.int
-    IS_REMAINDER_FIELD_NUMBER: builtins.int
-    MANDATE_FIELD_NUMBER: builtins.int
-    MANDATE_TERMS_FIELD_NUMBER: builtins.int
-    initiator: builtins.str
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    INITIATOR_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_US_FIELD_NUMBER: _builtins.int
+    RELEASED_MINOR_FIELD_NUMBER: _builtins.int
+    IS_REMAINDER_FIELD_NUMBER: _builtins.int
+    MANDATE_FIELD_NUMBER: _builtins.int
+    MANDATE_TERMS_FIELD_NUMBER: _builtins.int
+    initiator: _builtins.str
     """The initiator who ordered the transaction: the payee's user name, `@operator` or `@gateway`. It is empty if
     the payer ordered the transaction.
     """
-    expires_at_us: builtins.int
+    expires_at_us: _builtins.int
     """For an authorization, the time at which it expires, as Unix time in microseconds."""
-    released_minor: builtins.int
+    released_minor: _builtins.int
     """For a capture, the part of the authorized amount that is released to the payer, in minor units."""
-    is_remainder: builtins.bool
+    is_remainder: _builtins.bool
     """True for a refund that was requested without an amount, and therefore returns everything that had not been
     refunded yet.
     """
-    @property
+    @_builtins.property
     def reference(self) -> Global___PaymentKey:
         """The earlier transaction that this transaction refers to, such as the original payment of a refund."""
 
-    @property
+    @_builtins.property
     def mandate(self) -> Global___PaymentKey:
         """For a charge or a termination, the transaction that granted the mandate."""
 
-    @property
-    def mandate_terms(self) -> interbank.v1.checkout_pb2.MandateTerms:
+    @_builtins.property
+    def mandate_terms(self) -> _checkout_pb2.MandateTerms:
         """For an approval that grants a mandate, the terms of that mandate."""
 
     def __init__(
         self,
         *,
         reference: Global___PaymentKey | None = ...,
-        initiator: builtins.str = ...,
-        expires_at_us: builtins.int = ...,
-        released_minor: builtins.int = ...,
-        is_remainder: builtins.bool = ...,
+        initiator: _builtins.str = ...,
+        expires_at_us: _builtins.int = ...,
+        released_minor: _builtins.int = ...,
+        is_remainder: _builtins.bool = ...,
         mandate: Global___PaymentKey | None = ...,
-        mandate_terms: interbank.v1.checkout_pb2.MandateTerms | None = ...,
+        mandate_terms: _checkout_pb2.MandateTerms | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["expires_at_us", b"expires_at_us", "initiator", b"initiator", "is_remainder", b"is_remainder", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference", "released_minor", b"released_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_at_us", b"expires_at_us", "initiator", b"initiator", "is_remainder", b"is_remainder", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference", "released_minor", b"released_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Terms: typing_extensions.TypeAlias = Terms
+Global___Terms: _TypeAlias = Terms  # noqa: Y015
 
-@typing.final
-class PaymentKey(google.protobuf.message.Message):
+@_typing.final
+class PaymentKey(_message.Message):
     """Identifies a transaction by its payment ID and its initiator. A payment ID alone is not unique."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYER_FIELD_NUMBER: builtins.int
-    payment_id: builtins.bytes
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYER_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.bytes
     """The payment ID of the transaction, as the 16 bytes of its UUID."""
-    payer: builtins.str
+    payer: _builtins.str
     """The initiator who ordered the transaction: the user name of the payer or of the payee, or `@operator` or
     `@gateway`.
     """
     def __init__(
         self,
         *,
-        payment_id: builtins.bytes = ...,
-        payer: builtins.str = ...,
+        payment_id: _builtins.bytes = ...,
+        payer: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payer", b"payer", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payer", b"payer", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PaymentKey: typing_extensions.TypeAlias = PaymentKey
+Global___PaymentKey: _TypeAlias = PaymentKey  # noqa: Y015
 
-@typing.final
-class Decisions(google.protobuf.message.Message):
+@_typing.final
+class Decisions(_message.Message):
     """A batch of the gateway's decisions, stored as parallel lists. The values at the same index in each list form the
     decision on one attempt.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_IDS_FIELD_NUMBER: builtins.int
-    PAYERS_FIELD_NUMBER: builtins.int
-    EPOCHS_FIELD_NUMBER: builtins.int
-    COMMITS_FIELD_NUMBER: builtins.int
-    @property
-    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
+    PAYERS_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The payment ID of each attempt, as 16 bytes."""
 
-    @property
-    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The initiator of each attempt: the user name of the payer or of the payee, or `@operator` or `@gateway`."""
 
-    @property
-    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The gateway's epoch in which each attempt was made."""
 
-    @property
-    def commits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+    @_builtins.property
+    def commits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """The decision on each attempt: true to commit, or false to abort."""
 
     def __init__(
         self,
         *,
-        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
-        payers: collections.abc.Iterable[builtins.str] | None = ...,
-        epochs: collections.abc.Iterable[builtins.int] | None = ...,
-        commits: collections.abc.Iterable[builtins.bool] | None = ...,
+        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        payers: _abc.Iterable[_builtins.str] | None = ...,
+        epochs: _abc.Iterable[_builtins.int] | None = ...,
+        commits: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["commits", b"commits", "epochs", b"epochs", "payers", b"payers", "payment_ids", b"payment_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "epochs", b"epochs", "payers", b"payers", "payment_ids", b"payment_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Decisions: typing_extensions.TypeAlias = Decisions
+Global___Decisions: _TypeAlias = Decisions  # noqa: Y015
 
-@typing.final
-class TransactResponse(google.protobuf.message.Message):
+@_typing.final
+class TransactResponse(_message.Message):
     """A batch of votes and acknowledgements that a bank sends to the gateway."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VOTES_FIELD_NUMBER: builtins.int
-    ACKED_NUMBER_FIELD_NUMBER: builtins.int
-    IN_DOUBT_FIELD_NUMBER: builtins.int
-    CONTRADICTIONS_FIELD_NUMBER: builtins.int
-    HEAD_FIELD_NUMBER: builtins.int
-    SNAPSHOT_FIELD_NUMBER: builtins.int
-    IS_DISK_NEARLY_FULL_FIELD_NUMBER: builtins.int
-    PROCESSING_US_FIELD_NUMBER: builtins.int
-    acked_number: builtins.int
+    VOTES_FIELD_NUMBER: _builtins.int
+    ACKED_NUMBER_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
+    CONTRADICTIONS_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_FIELD_NUMBER: _builtins.int
+    IS_DISK_NEARLY_FULL_FIELD_NUMBER: _builtins.int
+    PROCESSING_US_FIELD_NUMBER: _builtins.int
+    acked_number: _builtins.int
     """A cumulative acknowledgement: every request up to and including this number has been applied durably. It is 0
     in a message that contains only votes on earlier prepare requests. A bank that keeps its own ledger sends such
     messages, because it votes only after that ledger has responded.
     """
-    is_disk_nearly_full: builtins.bool
+    is_disk_nearly_full: _builtins.bool
     """True if the bank is short of disk space, and asks the gateway not to start new transactions with it. The value
     is constant for the whole stream, so the bank ends the stream when the condition changes.
     """
-    processing_us: builtins.int
+    processing_us: _builtins.int
     """The time that the bank took from reading request number `acked_number` to sending this response, in
     microseconds. The gateway subtracts it from the request's latency to estimate the network round-trip time.
     """
-    @property
+    @_builtins.property
     def votes(self) -> Global___Votes:
         """The bank's votes on prepare requests."""
 
-    @property
-    def in_doubt(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
+    @_builtins.property
+    def in_doubt(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
         """The attempts for which the bank has voted yes but has not received a decision. It is set only in the first
         message of a stream.
         """
 
-    @property
-    def contradictions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Contradiction]:
+    @_builtins.property
+    def contradictions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Contradiction]:
         """The requests that contradict the bank's records. The bank did not apply them."""
 
-    @property
+    @_builtins.property
     def head(self) -> Global___ChainHead:
         """The newest entry of the bank's hash chain, which the gateway stores as a checkpoint."""
 
-    @property
+    @_builtins.property
     def snapshot(self) -> Global___BankSnapshot:
         """The state of the bank's ledger at a snapshot barrier. It is set only in the response to such a barrier."""
 
@@ -511,99 +540,109 @@ class TransactResponse(google.protobuf.message.Message):
         self,
         *,
         votes: Global___Votes | None = ...,
-        acked_number: builtins.int = ...,
-        in_doubt: collections.abc.Iterable[Global___TransactionKey] | None = ...,
-        contradictions: collections.abc.Iterable[Global___Contradiction] | None = ...,
+        acked_number: _builtins.int = ...,
+        in_doubt: _abc.Iterable[Global___TransactionKey] | None = ...,
+        contradictions: _abc.Iterable[Global___Contradiction] | None = ...,
         head: Global___ChainHead | None = ...,
         snapshot: Global___BankSnapshot | None = ...,
-        is_disk_nearly_full: builtins.bool = ...,
-        processing_us: builtins.int = ...,
+        is_disk_nearly_full: _builtins.bool = ...,
+        processing_us: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "processing_us", b"processing_us", "snapshot", b"snapshot", "votes", b"votes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "snapshot", b"snapshot", "votes", b"votes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_number", b"acked_number", "contradictions", b"contradictions", "head", b"head", "in_doubt", b"in_doubt", "is_disk_nearly_full", b"is_disk_nearly_full", "processing_us", b"processing_us", "snapshot", b"snapshot", "votes", b"votes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TransactResponse: typing_extensions.TypeAlias = TransactResponse
+Global___TransactResponse: _TypeAlias = TransactResponse  # noqa: Y015
 
-@typing.final
-class BankSnapshot(google.protobuf.message.Message):
+@_typing.final
+class BankSnapshot(_message.Message):
     """A summary of a bank's ledger at a snapshot barrier. It reflects every decision before the barrier, and no
     decision after it.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    HEAD_FIELD_NUMBER: builtins.int
-    TOTALS_FIELD_NUMBER: builtins.int
-    IN_DOUBT_FIELD_NUMBER: builtins.int
-    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the snapshot."""
-    bank: builtins.str
+    bank: _builtins.str
     """The name of the bank."""
-    in_doubt: builtins.int
+    in_doubt: _builtins.int
     """The number of transactions that were in doubt at the bank at the snapshot."""
-    has_own_ledger: builtins.bool
+    has_own_ledger: _builtins.bool
     """True if the bank keeps its own ledger. The node then does not store its customers' balances, only the net
     amount that each customer has received through the cluster.
     """
-    @property
+    @_builtins.property
     def head(self) -> Global___ChainHead:
         """The newest entry of the bank's hash chain at the snapshot."""
 
-    @property
-    def totals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___SnapshotTotals]:
+    @_builtins.property
+    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotTotals]:
         """The bank's totals at the snapshot, with one item for each currency."""
 
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        bank: builtins.str = ...,
+        number: _builtins.int = ...,
+        bank: _builtins.str = ...,
         head: Global___ChainHead | None = ...,
-        totals: collections.abc.Iterable[Global___SnapshotTotals] | None = ...,
-        in_doubt: builtins.int = ...,
-        has_own_ledger: builtins.bool = ...,
+        totals: _abc.Iterable[Global___SnapshotTotals] | None = ...,
+        in_doubt: _builtins.int = ...,
+        has_own_ledger: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "has_own_ledger", b"has_own_ledger", "head", b"head", "in_doubt", b"in_doubt", "number", b"number", "totals", b"totals"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "has_own_ledger", b"has_own_ledger", "head", b"head", "in_doubt", b"in_doubt", "number", b"number", "totals", b"totals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankSnapshot: typing_extensions.TypeAlias = BankSnapshot
+Global___BankSnapshot: _TypeAlias = BankSnapshot  # noqa: Y015
 
-@typing.final
-class SnapshotTotals(google.protobuf.message.Message):
+@_typing.final
+class SnapshotTotals(_message.Message):
     """A bank's totals in one currency at a snapshot."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class DueToMinorEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class DueToMinorEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CURRENCY_FIELD_NUMBER: builtins.int
-    PAID_IN_MINOR_FIELD_NUMBER: builtins.int
-    DUE_TO_MINOR_FIELD_NUMBER: builtins.int
-    currency: builtins.str
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    PAID_IN_MINOR_FIELD_NUMBER: _builtins.int
+    DUE_TO_MINOR_FIELD_NUMBER: _builtins.int
+    currency: _builtins.str
     """The currency of the totals, as an ISO 4217 code such as `INR`."""
-    paid_in_minor: builtins.int
+    paid_in_minor: _builtins.int
     """The net amount that has entered the bank from outside the cluster through opening balances, deposits,
     withdrawals and settlements, in minor units.
     """
-    @property
-    def due_to_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def due_to_minor(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps the name of each other bank to the net amount that this bank owes it, in minor units. A negative value
         means that the other bank owes this bank.
         """
@@ -611,74 +650,82 @@ class SnapshotTotals(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        currency: builtins.str = ...,
-        paid_in_minor: builtins.int = ...,
-        due_to_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        currency: _builtins.str = ...,
+        paid_in_minor: _builtins.int = ...,
+        due_to_minor: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "due_to_minor", b"due_to_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "due_to_minor", b"due_to_minor", "paid_in_minor", b"paid_in_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotTotals: typing_extensions.TypeAlias = SnapshotTotals
+Global___SnapshotTotals: _TypeAlias = SnapshotTotals  # noqa: Y015
 
-@typing.final
-class Votes(google.protobuf.message.Message):
+@_typing.final
+class Votes(_message.Message):
     """A batch of a bank's votes, stored as parallel lists. The values at the same index in each list form the vote on
     one attempt.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_IDS_FIELD_NUMBER: builtins.int
-    PAYERS_FIELD_NUMBER: builtins.int
-    EPOCHS_FIELD_NUMBER: builtins.int
-    KINDS_FIELD_NUMBER: builtins.int
-    REASONS_FIELD_NUMBER: builtins.int
-    @property
-    def payment_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    PAYMENT_IDS_FIELD_NUMBER: _builtins.int
+    PAYERS_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    REASONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payment_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The payment ID of each attempt, as 16 bytes."""
 
-    @property
-    def payers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The initiator of each attempt: the user name of the payer or of the payee, or `@operator` or `@gateway`."""
 
-    @property
-    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The gateway's epoch in which each attempt was made."""
 
-    @property
-    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___VoteKind.ValueType]:
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___VoteKind.ValueType]:
         """The bank's vote on each attempt."""
 
-    @property
-    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[interbank.v1.payment_pb2.DeclineReason.ValueType]:
+    @_builtins.property
+    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_payment_pb2.DeclineReason.ValueType]:
         """The reason why the bank refused each attempt, or `DECLINE_REASON_UNSPECIFIED` if it did not refuse."""
 
     def __init__(
         self,
         *,
-        payment_ids: collections.abc.Iterable[builtins.bytes] | None = ...,
-        payers: collections.abc.Iterable[builtins.str] | None = ...,
-        epochs: collections.abc.Iterable[builtins.int] | None = ...,
-        kinds: collections.abc.Iterable[Global___VoteKind.ValueType] | None = ...,
-        reasons: collections.abc.Iterable[interbank.v1.payment_pb2.DeclineReason.ValueType] | None = ...,
+        payment_ids: _abc.Iterable[_builtins.bytes] | None = ...,
+        payers: _abc.Iterable[_builtins.str] | None = ...,
+        epochs: _abc.Iterable[_builtins.int] | None = ...,
+        kinds: _abc.Iterable[Global___VoteKind.ValueType] | None = ...,
+        reasons: _abc.Iterable[_payment_pb2.DeclineReason.ValueType] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epochs", b"epochs", "kinds", b"kinds", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epochs", b"epochs", "kinds", b"kinds", "payers", b"payers", "payment_ids", b"payment_ids", "reasons", b"reasons"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Votes: typing_extensions.TypeAlias = Votes
+Global___Votes: _TypeAlias = Votes  # noqa: Y015
 
-@typing.final
-class Contradiction(google.protobuf.message.Message):
+@_typing.final
+class Contradiction(_message.Message):
     """A request from the gateway that is inconsistent with a bank's records."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_FIELD_NUMBER: builtins.int
-    RECEIVED_FIELD_NUMBER: builtins.int
-    RECORDED_FIELD_NUMBER: builtins.int
-    received: builtins.str
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    RECEIVED_FIELD_NUMBER: _builtins.int
+    RECORDED_FIELD_NUMBER: _builtins.int
+    received: _builtins.str
     """A description of what the gateway sent, such as `commit`, `abort` or `prepare with another body`."""
-    recorded: builtins.str
+    recorded: _builtins.str
     """A description of what the bank has recorded, such as `nothing`, `committed`, `aborted` or `held by epoch 7`."""
-    @property
+    @_builtins.property
     def transaction(self) -> Global___TransactionKey:
         """The attempt that the request concerned."""
 
@@ -686,38 +733,41 @@ class Contradiction(google.protobuf.message.Message):
         self,
         *,
         transaction: Global___TransactionKey | None = ...,
-        received: builtins.str = ...,
-        recorded: builtins.str = ...,
+        received: _builtins.str = ...,
+        recorded: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["transaction", b"transaction"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["received", b"received", "recorded", b"recorded", "transaction", b"transaction"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["received", b"received", "recorded", b"recorded", "transaction", b"transaction"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Contradiction: typing_extensions.TypeAlias = Contradiction
+Global___Contradiction: _TypeAlias = Contradiction  # noqa: Y015
 
-@typing.final
-class CompareHeadsRequest(google.protobuf.message.Message):
+@_typing.final
+class CompareHeadsRequest(_message.Message):
     """The request message of `CompareHeads`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    COMMITTED_FIELD_NUMBER: builtins.int
-    PREPARED_FIELD_NUMBER: builtins.int
-    DESCRIBE_LEDGER_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    COMMITTED_FIELD_NUMBER: _builtins.int
+    PREPARED_FIELD_NUMBER: _builtins.int
+    DESCRIBE_LEDGER_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The entry number in the gateway's newest checkpoint of the bank's hash chain. It is 0 if the gateway has no
     checkpoint.
     """
-    describe_ledger: builtins.bool
+    describe_ledger: _builtins.bool
     """If true, the response includes `ledger` and `in_doubt`, which the gateway needs in order to readmit the bank."""
-    @property
+    @_builtins.property
     def committed(self) -> Global___TransactionKey:
         """The newest committed transaction that involves the bank, according to the gateway. It is not set if there has
         been none.
         """
 
-    @property
-    def prepared(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
+    @_builtins.property
+    def prepared(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
         """The other attempts for which the bank may have voted yes after its vote on `committed`, and which have committed
         or may still commit.
         """
@@ -726,65 +776,68 @@ class CompareHeadsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
+        number: _builtins.int = ...,
         committed: Global___TransactionKey | None = ...,
-        prepared: collections.abc.Iterable[Global___TransactionKey] | None = ...,
-        describe_ledger: builtins.bool = ...,
+        prepared: _abc.Iterable[Global___TransactionKey] | None = ...,
+        describe_ledger: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["committed", b"committed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["committed", b"committed", "describe_ledger", b"describe_ledger", "number", b"number", "prepared", b"prepared"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committed", b"committed", "describe_ledger", b"describe_ledger", "number", b"number", "prepared", b"prepared"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompareHeadsRequest: typing_extensions.TypeAlias = CompareHeadsRequest
+Global___CompareHeadsRequest: _TypeAlias = CompareHeadsRequest  # noqa: Y015
 
-@typing.final
-class CompareHeadsResponse(google.protobuf.message.Message):
+@_typing.final
+class CompareHeadsResponse(_message.Message):
     """The response message of `CompareHeads`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRY_FIELD_NUMBER: builtins.int
-    PEER_CHECKPOINT_FIELD_NUMBER: builtins.int
-    KNOWS_COMMITTED_FIELD_NUMBER: builtins.int
-    POSTED_FIELD_NUMBER: builtins.int
-    LACKS_PREPARED_FIELD_NUMBER: builtins.int
-    TIME_FIELD_NUMBER: builtins.int
-    PROOF_FIELD_NUMBER: builtins.int
-    LEDGER_FIELD_NUMBER: builtins.int
-    IN_DOUBT_FIELD_NUMBER: builtins.int
-    knows_committed: builtins.bool
+    ENTRY_FIELD_NUMBER: _builtins.int
+    PEER_CHECKPOINT_FIELD_NUMBER: _builtins.int
+    KNOWS_COMMITTED_FIELD_NUMBER: _builtins.int
+    POSTED_FIELD_NUMBER: _builtins.int
+    LACKS_PREPARED_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
+    LEDGER_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
+    knows_committed: _builtins.bool
     """True if the bank has posted, or still has a hold for, the transaction in the request's `committed` field."""
-    lacks_prepared: builtins.bool
+    lacks_prepared: _builtins.bool
     """True if the bank has neither a hold nor a journal entry for one of the request's `prepared` attempts."""
-    proof: builtins.bytes
+    proof: _builtins.bytes
     """The newest proof of a chain head that the bank has received from the gateway, if any. A gateway that lacks this
     chain entry stops. If only `peer_checkpoint` or `posted` is unknown to the gateway, it refuses only this bank.
     """
-    @property
+    @_builtins.property
     def entry(self) -> Global___ChainHead:
         """The entry of the bank's hash chain that has the requested number. It is not set if the chain does not contain
         that entry.
         """
 
-    @property
+    @_builtins.property
     def peer_checkpoint(self) -> Global___ChainHead:
         """The bank's newest checkpoint of the gateway's hash chain. It is not set if the bank has no checkpoint."""
 
-    @property
+    @_builtins.property
     def posted(self) -> Global___TransactionKey:
         """The newest transaction that the bank has posted to its journal. It is not set if there has been none recently."""
 
-    @property
-    def time(self) -> interbank.v1.clock_pb2.GetTimeResponse:
+    @_builtins.property
+    def time(self) -> _clock_pb2.GetTimeResponse:
         """The bank's current time, which the gateway checks before it starts any transaction with the bank. The gateway
         does not connect to a bank that omits it.
         """
 
-    @property
+    @_builtins.property
     def ledger(self) -> Global___BankSnapshot:
         """The current chain head and totals of the bank. It is set only if the request set `describe_ledger`."""
 
-    @property
-    def in_doubt(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
+    @_builtins.property
+    def in_doubt(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransactionKey]:
         """The attempts for which the bank has a hold. It is set only if the request set `describe_ledger`."""
 
     def __init__(
@@ -792,62 +845,69 @@ class CompareHeadsResponse(google.protobuf.message.Message):
         *,
         entry: Global___ChainHead | None = ...,
         peer_checkpoint: Global___ChainHead | None = ...,
-        knows_committed: builtins.bool = ...,
+        knows_committed: _builtins.bool = ...,
         posted: Global___TransactionKey | None = ...,
-        lacks_prepared: builtins.bool = ...,
-        time: interbank.v1.clock_pb2.GetTimeResponse | None = ...,
-        proof: builtins.bytes = ...,
+        lacks_prepared: _builtins.bool = ...,
+        time: _clock_pb2.GetTimeResponse | None = ...,
+        proof: _builtins.bytes = ...,
         ledger: Global___BankSnapshot | None = ...,
-        in_doubt: collections.abc.Iterable[Global___TransactionKey] | None = ...,
+        in_doubt: _abc.Iterable[Global___TransactionKey] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "lacks_prepared", b"lacks_prepared", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "proof", b"proof", "time", b"time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "in_doubt", b"in_doubt", "knows_committed", b"knows_committed", "lacks_prepared", b"lacks_prepared", "ledger", b"ledger", "peer_checkpoint", b"peer_checkpoint", "posted", b"posted", "proof", b"proof", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompareHeadsResponse: typing_extensions.TypeAlias = CompareHeadsResponse
+Global___CompareHeadsResponse: _TypeAlias = CompareHeadsResponse  # noqa: Y015
 
-@typing.final
-class GetBalancesRequest(google.protobuf.message.Message):
+@_typing.final
+class GetBalancesRequest(_message.Message):
     """The request message of `GetBalances`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the user whose balance to return, without the `@BANK` suffix."""
     def _unary_response(self) -> GetBalancesResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBalancesRequest: typing_extensions.TypeAlias = GetBalancesRequest
+Global___GetBalancesRequest: _TypeAlias = GetBalancesRequest  # noqa: Y015
 
-@typing.final
-class GetBalancesResponse(google.protobuf.message.Message):
+@_typing.final
+class GetBalancesResponse(_message.Message):
     """The response message of `GetBalances`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BALANCES_FIELD_NUMBER: builtins.int
-    OPENING_MINOR_FIELD_NUMBER: builtins.int
-    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
-    CEILING_ROOM_MINOR_FIELD_NUMBER: builtins.int
-    opening_minor: builtins.int
+    BALANCES_FIELD_NUMBER: _builtins.int
+    OPENING_MINOR_FIELD_NUMBER: _builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: _builtins.int
+    CEILING_ROOM_MINOR_FIELD_NUMBER: _builtins.int
+    opening_minor: _builtins.int
     """The opening balance of the account, in minor units, if the bank created the account itself. It is 0 if the
     account was created by a `TRANSACTION_KIND_OPEN` transaction.
     """
-    has_own_ledger: builtins.bool
+    has_own_ledger: _builtins.bool
     """True if the bank keeps its own ledger. Its balances then also change through activity that the gateway never
     sees.
     """
-    ceiling_room_minor: builtins.int
+    ceiling_room_minor: _builtins.int
     """How much more money the bank accepts before it reaches its ceiling, in minor units. A bank without a ceiling
     reports the largest value of the type. A bank with its own ledger does not set the field.
     """
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]:
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.Balance]:
         """The balance of the user's account. A user has at most one account at a bank, so the list has one item, or is
         empty if the user has no account.
         """
@@ -855,166 +915,186 @@ class GetBalancesResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
-        opening_minor: builtins.int = ...,
-        has_own_ledger: builtins.bool = ...,
-        ceiling_room_minor: builtins.int | None = ...,
+        balances: _abc.Iterable[_payment_pb2.Balance] | None = ...,
+        opening_minor: _builtins.int = ...,
+        has_own_ledger: _builtins.bool = ...,
+        ceiling_room_minor: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "balances", b"balances", "ceiling_room_minor", b"ceiling_room_minor", "has_own_ledger", b"has_own_ledger", "opening_minor", b"opening_minor"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]) -> typing.Literal["ceiling_room_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "balances", b"balances", "ceiling_room_minor", b"ceiling_room_minor", "has_own_ledger", b"has_own_ledger", "opening_minor", b"opening_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ceiling_room_minor: _TypeAlias = _typing.Literal["ceiling_room_minor"]  # noqa: Y015
+    _WhichOneofArgType__ceiling_room_minor: _TypeAlias = _typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ceiling_room_minor) -> _WhichOneofReturnType__ceiling_room_minor | None: ...
 
-Global___GetBalancesResponse: typing_extensions.TypeAlias = GetBalancesResponse
+Global___GetBalancesResponse: _TypeAlias = GetBalancesResponse  # noqa: Y015
 
-@typing.final
-class ListBalancesRequest(google.protobuf.message.Message):
+@_typing.final
+class ListBalancesRequest(_message.Message):
     """The request message of `ListBalances`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    after: builtins.str
+    AFTER_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
     """The user name of the last account on the previous page. Leave it empty to request the first page."""
-    limit: builtins.int
+    limit: _builtins.int
     """The number of balances to return, at most 1,000. Only the last page contains fewer."""
     def _unary_response(self) -> ListBalancesResponse: ...
     def __init__(
         self,
         *,
-        after: builtins.str = ...,
-        limit: builtins.int = ...,
+        after: _builtins.str = ...,
+        limit: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "limit", b"limit"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListBalancesRequest: typing_extensions.TypeAlias = ListBalancesRequest
+Global___ListBalancesRequest: _TypeAlias = ListBalancesRequest  # noqa: Y015
 
-@typing.final
-class ListBalancesResponse(google.protobuf.message.Message):
+@_typing.final
+class ListBalancesResponse(_message.Message):
     """The response message of `ListBalances`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BALANCES_FIELD_NUMBER: builtins.int
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Balance]:
+    BALANCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.Balance]:
         """The balances on this page, ordered by user name."""
 
     def __init__(
         self,
         *,
-        balances: collections.abc.Iterable[interbank.v1.payment_pb2.Balance] | None = ...,
+        balances: _abc.Iterable[_payment_pb2.Balance] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListBalancesResponse: typing_extensions.TypeAlias = ListBalancesResponse
+Global___ListBalancesResponse: _TypeAlias = ListBalancesResponse  # noqa: Y015
 
-@typing.final
-class GetTransactionsRequest(google.protobuf.message.Message):
+@_typing.final
+class GetTransactionsRequest(_message.Message):
     """The request message of `GetTransactions`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.bytes
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.bytes
     """The payment ID to look up, as the 16 bytes of its UUID. Required."""
     def _unary_response(self) -> GetTransactionsResponse: ...
     def __init__(
         self,
         *,
-        payment_id: builtins.bytes = ...,
+        payment_id: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTransactionsRequest: typing_extensions.TypeAlias = GetTransactionsRequest
+Global___GetTransactionsRequest: _TypeAlias = GetTransactionsRequest  # noqa: Y015
 
-@typing.final
-class GetTransactionsResponse(google.protobuf.message.Message):
+@_typing.final
+class GetTransactionsResponse(_message.Message):
     """The response message of `GetTransactions`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransaction]:
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransaction]:
         """The bank's record of each attempt with the requested payment ID."""
 
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[Global___BankTransaction] | None = ...,
+        transactions: _abc.Iterable[Global___BankTransaction] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTransactionsResponse: typing_extensions.TypeAlias = GetTransactionsResponse
+Global___GetTransactionsResponse: _TypeAlias = GetTransactionsResponse  # noqa: Y015
 
-@typing.final
-class BankTransaction(google.protobuf.message.Message):
+@_typing.final
+class BankTransaction(_message.Message):
     """A bank's record of one attempt to execute a transaction."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    AT_US_FIELD_NUMBER: builtins.int
-    DEBIT_ACCOUNT_FIELD_NUMBER: builtins.int
-    CREDIT_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    HELD_AT_US_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_US_FIELD_NUMBER: builtins.int
-    RELEASED_MINOR_FIELD_NUMBER: builtins.int
-    MANDATE_FIELD_NUMBER: builtins.int
-    MANDATE_TERMS_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    AT_US_FIELD_NUMBER: _builtins.int
+    DEBIT_ACCOUNT_FIELD_NUMBER: _builtins.int
+    CREDIT_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    HELD_AT_US_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_US_FIELD_NUMBER: _builtins.int
+    RELEASED_MINOR_FIELD_NUMBER: _builtins.int
+    MANDATE_FIELD_NUMBER: _builtins.int
+    MANDATE_TERMS_FIELD_NUMBER: _builtins.int
     state: Global___TransactionState.ValueType
     """Whether the attempt is prepared, committed or aborted at the bank."""
-    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    reason: _payment_pb2.DeclineReason.ValueType
     """For an aborted attempt, the reason that the bank recorded, if any."""
-    at_us: builtins.int
+    at_us: _builtins.int
     """The time at which the attempt entered its current state, as Unix time in microseconds."""
-    debit_account: builtins.str
+    debit_account: _builtins.str
     """The account that is debited. A customer's account is identified by the user name. The name of one of the
     bank's internal accounts begins with `@`, such as `@HDFC/INR` for its account with another bank. It is empty
     if the attempt was aborted.
     """
-    credit_account: builtins.str
+    credit_account: _builtins.str
     """The account that is credited. A customer's account is identified by the user name. The name of one of the
     bank's internal accounts begins with `@`, such as `@HDFC/INR` for its account with another bank. It is empty
     if the attempt was aborted.
     """
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount of the transaction, in minor units (paise for INR). It is 0 if the attempt was aborted."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amount, as an ISO 4217 code such as `INR`. It is empty if the attempt was aborted."""
-    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    kind: _payment_pb2.TransactionKind.ValueType
     """The kind of the transaction."""
-    held_at_us: builtins.int
+    held_at_us: _builtins.int
     """The time at which the bank placed its hold, as Unix time in microseconds. It is set only if the attempt is
     prepared or committed.
     """
-    expires_at_us: builtins.int
+    expires_at_us: _builtins.int
     """For an authorization, the time at which it expires, as Unix time in microseconds."""
-    released_minor: builtins.int
+    released_minor: _builtins.int
     """For a capture, the part of the authorized amount that is released to the payer, in minor units."""
-    @property
+    @_builtins.property
     def key(self) -> Global___TransactionKey:
         """The attempt that this record describes."""
 
-    @property
+    @_builtins.property
     def reference(self) -> Global___PaymentKey:
         """The earlier transaction that this transaction refers to, such as the original payment of a refund. It is not
         set if there is none.
         """
 
-    @property
+    @_builtins.property
     def mandate(self) -> Global___PaymentKey:
         """For a charge or a termination, the transaction that granted the mandate."""
 
-    @property
-    def mandate_terms(self) -> interbank.v1.checkout_pb2.MandateTerms:
+    @_builtins.property
+    def mandate_terms(self) -> _checkout_pb2.MandateTerms:
         """For an approval that grants a mandate, the terms of that mandate."""
 
     def __init__(
@@ -1022,126 +1102,152 @@ class BankTransaction(google.protobuf.message.Message):
         *,
         key: Global___TransactionKey | None = ...,
         state: Global___TransactionState.ValueType = ...,
-        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
-        at_us: builtins.int = ...,
-        debit_account: builtins.str = ...,
-        credit_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
+        reason: _payment_pb2.DeclineReason.ValueType = ...,
+        at_us: _builtins.int = ...,
+        debit_account: _builtins.str = ...,
+        credit_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        kind: _payment_pb2.TransactionKind.ValueType = ...,
         reference: Global___PaymentKey | None = ...,
-        held_at_us: builtins.int = ...,
-        expires_at_us: builtins.int = ...,
-        released_minor: builtins.int = ...,
+        held_at_us: _builtins.int = ...,
+        expires_at_us: _builtins.int = ...,
+        released_minor: _builtins.int = ...,
         mandate: Global___PaymentKey | None = ...,
-        mandate_terms: interbank.v1.checkout_pb2.MandateTerms | None = ...,
+        mandate_terms: _checkout_pb2.MandateTerms | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["key", b"key", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "expires_at_us", b"expires_at_us", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reason", b"reason", "reference", b"reference", "released_minor", b"released_minor", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reference", b"reference"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "at_us", b"at_us", "credit_account", b"credit_account", "currency", b"currency", "debit_account", b"debit_account", "expires_at_us", b"expires_at_us", "held_at_us", b"held_at_us", "key", b"key", "kind", b"kind", "mandate", b"mandate", "mandate_terms", b"mandate_terms", "reason", b"reason", "reference", b"reference", "released_minor", b"released_minor", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankTransaction: typing_extensions.TypeAlias = BankTransaction
+Global___BankTransaction: _TypeAlias = BankTransaction  # noqa: Y015
 
-@typing.final
-class ListInDoubtRequest(google.protobuf.message.Message):
+@_typing.final
+class ListInDoubtRequest(_message.Message):
     """The request message of `ListInDoubt`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> ListInDoubtResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListInDoubtRequest: typing_extensions.TypeAlias = ListInDoubtRequest
+Global___ListInDoubtRequest: _TypeAlias = ListInDoubtRequest  # noqa: Y015
 
-@typing.final
-class ListInDoubtResponse(google.protobuf.message.Message):
+@_typing.final
+class ListInDoubtResponse(_message.Message):
     """The response message of `ListInDoubt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HOLDS_FIELD_NUMBER: builtins.int
-    @property
-    def holds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransaction]:
+    HOLDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransaction]:
         """The bank's record of each in-doubt transaction, oldest first."""
 
     def __init__(
         self,
         *,
-        holds: collections.abc.Iterable[Global___BankTransaction] | None = ...,
+        holds: _abc.Iterable[Global___BankTransaction] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["holds", b"holds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holds", b"holds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListInDoubtResponse: typing_extensions.TypeAlias = ListInDoubtResponse
+Global___ListInDoubtResponse: _TypeAlias = ListInDoubtResponse  # noqa: Y015
 
-@typing.final
-class SendInquiryRequest(google.protobuf.message.Message):
+@_typing.final
+class SendInquiryRequest(_message.Message):
     """The request message of `SendInquiry`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> SendInquiryResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SendInquiryRequest: typing_extensions.TypeAlias = SendInquiryRequest
+Global___SendInquiryRequest: _TypeAlias = SendInquiryRequest  # noqa: Y015
 
-@typing.final
-class SendInquiryResponse(google.protobuf.message.Message):
+@_typing.final
+class SendInquiryResponse(_message.Message):
     """The response message of `SendInquiry`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUESTED_FIELD_NUMBER: builtins.int
-    DECIDED_FIELD_NUMBER: builtins.int
-    requested: builtins.int
+    REQUESTED_FIELD_NUMBER: _builtins.int
+    DECIDED_FIELD_NUMBER: _builtins.int
+    requested: _builtins.int
     """The number of in-doubt transactions that the bank asked the gateway about."""
-    decided: builtins.int
+    decided: _builtins.int
     """The number of in-doubt transactions for which the gateway returned a decision."""
     def __init__(
         self,
         *,
-        requested: builtins.int = ...,
-        decided: builtins.int = ...,
+        requested: _builtins.int = ...,
+        decided: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["decided", b"decided", "requested", b"requested"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided", b"decided", "requested", b"requested"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SendInquiryResponse: typing_extensions.TypeAlias = SendInquiryResponse
+Global___SendInquiryResponse: _TypeAlias = SendInquiryResponse  # noqa: Y015
 
-@typing.final
-class GetTotalsRequest(google.protobuf.message.Message):
+@_typing.final
+class GetTotalsRequest(_message.Message):
     """The request message of `GetTotals`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetTotalsResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTotalsRequest: typing_extensions.TypeAlias = GetTotalsRequest
+Global___GetTotalsRequest: _TypeAlias = GetTotalsRequest  # noqa: Y015
 
-@typing.final
-class GetTotalsResponse(google.protobuf.message.Message):
+@_typing.final
+class GetTotalsResponse(_message.Message):
     """The totals of one bank, and the result of checking its balances against its journal."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    TOTALS_FIELD_NUMBER: builtins.int
-    IN_DOUBT_FIELD_NUMBER: builtins.int
-    DISCREPANCIES_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
+    DISCREPANCIES_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank."""
-    in_doubt: builtins.int
+    in_doubt: _builtins.int
     """The number of transactions that are in doubt at the bank."""
-    @property
-    def totals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CurrencyTotals]:
+    @_builtins.property
+    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___CurrencyTotals]:
         """The bank's totals, with one item for each currency."""
 
-    @property
-    def discrepancies(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def discrepancies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A description of each discrepancy that was found. The list is empty if every balance matches the journal and
         the journal entries sum to zero.
         """
@@ -1149,61 +1255,69 @@ class GetTotalsResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        totals: collections.abc.Iterable[Global___CurrencyTotals] | None = ...,
-        in_doubt: builtins.int = ...,
-        discrepancies: collections.abc.Iterable[builtins.str] | None = ...,
+        bank: _builtins.str = ...,
+        totals: _abc.Iterable[Global___CurrencyTotals] | None = ...,
+        in_doubt: _builtins.int = ...,
+        discrepancies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "discrepancies", b"discrepancies", "in_doubt", b"in_doubt", "totals", b"totals"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "discrepancies", b"discrepancies", "in_doubt", b"in_doubt", "totals", b"totals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTotalsResponse: typing_extensions.TypeAlias = GetTotalsResponse
+Global___GetTotalsResponse: _TypeAlias = GetTotalsResponse  # noqa: Y015
 
-@typing.final
-class CurrencyTotals(google.protobuf.message.Message):
+@_typing.final
+class CurrencyTotals(_message.Message):
     """The totals of a bank's accounts in one currency."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class DueToMinorEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class DueToMinorEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CURRENCY_FIELD_NUMBER: builtins.int
-    CUSTOMERS_MINOR_FIELD_NUMBER: builtins.int
-    PAID_IN_MINOR_FIELD_NUMBER: builtins.int
-    HELD_MINOR_FIELD_NUMBER: builtins.int
-    DUE_TO_MINOR_FIELD_NUMBER: builtins.int
-    EXTERNAL_FLOW_MINOR_FIELD_NUMBER: builtins.int
-    currency: builtins.str
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    CUSTOMERS_MINOR_FIELD_NUMBER: _builtins.int
+    PAID_IN_MINOR_FIELD_NUMBER: _builtins.int
+    HELD_MINOR_FIELD_NUMBER: _builtins.int
+    DUE_TO_MINOR_FIELD_NUMBER: _builtins.int
+    EXTERNAL_FLOW_MINOR_FIELD_NUMBER: _builtins.int
+    currency: _builtins.str
     """The currency of the totals, as an ISO 4217 code such as `INR`."""
-    customers_minor: builtins.int
+    customers_minor: _builtins.int
     """The sum of the customers' posted balances, in minor units. A bank that keeps its own ledger reports
     `external_flow_minor` instead.
     """
-    paid_in_minor: builtins.int
+    paid_in_minor: _builtins.int
     """The net amount that has entered the bank from outside the cluster through opening balances, deposits,
     withdrawals and settlements, in minor units.
     """
-    held_minor: builtins.int
+    held_minor: _builtins.int
     """The total that is held in customers' accounts for payments in flight, in minor units."""
-    external_flow_minor: builtins.int
+    external_flow_minor: _builtins.int
     """For a bank that keeps its own ledger, the total that its customers have received through the cluster minus the
     total that they have paid, in minor units. It replaces `customers_minor`.
     """
-    @property
-    def due_to_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def due_to_minor(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps the name of each other bank to the net amount that this bank owes it, in minor units. A negative value
         means that the other bank owes this bank.
         """
@@ -1211,40 +1325,44 @@ class CurrencyTotals(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        currency: builtins.str = ...,
-        customers_minor: builtins.int = ...,
-        paid_in_minor: builtins.int = ...,
-        held_minor: builtins.int = ...,
-        due_to_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        external_flow_minor: builtins.int = ...,
+        currency: _builtins.str = ...,
+        customers_minor: _builtins.int = ...,
+        paid_in_minor: _builtins.int = ...,
+        held_minor: _builtins.int = ...,
+        due_to_minor: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        external_flow_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "external_flow_minor", b"external_flow_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "customers_minor", b"customers_minor", "due_to_minor", b"due_to_minor", "external_flow_minor", b"external_flow_minor", "held_minor", b"held_minor", "paid_in_minor", b"paid_in_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CurrencyTotals: typing_extensions.TypeAlias = CurrencyTotals
+Global___CurrencyTotals: _TypeAlias = CurrencyTotals  # noqa: Y015
 
-@typing.final
-class ReconcileRequest(google.protobuf.message.Message):
+@_typing.final
+class ReconcileRequest(_message.Message):
     """The request message of `Reconcile`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CORRECT_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    correct: builtins.bool
+    CORRECT_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    correct: _builtins.bool
     """If true, the node orders the transfers that remove the differences, and resumes processing transactions if it
     had stopped. By default, the call only reports the differences.
     """
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who orders the corrections, which is recorded in the bank's audit log. It is
     required if `correct` is true.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the corrections, which is recorded in the bank's audit log: one line of 1 to 200 characters. It
     is required if `correct` is true.
     """
-    digest: builtins.str
+    digest: _builtins.str
     """The `digest` from an earlier response, which identifies the differences that were reviewed. It applies only if
     `correct` is true. If the differences have changed since then, nothing is corrected and a stopped node stays
     stopped. Leave it empty to correct all differences that are found.
@@ -1253,104 +1371,116 @@ class ReconcileRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        correct: builtins.bool = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        digest: builtins.str = ...,
+        correct: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        digest: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "correct", b"correct", "digest", b"digest", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "correct", b"correct", "digest", b"digest", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReconcileRequest: typing_extensions.TypeAlias = ReconcileRequest
+Global___ReconcileRequest: _TypeAlias = ReconcileRequest  # noqa: Y015
 
-@typing.final
-class ReconcileResponse(google.protobuf.message.Message):
+@_typing.final
+class ReconcileResponse(_message.Message):
     """The response message of `Reconcile`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class OwnBalancesMinorEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class OwnBalancesMinorEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class UnappliedMinorEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class UnappliedMinorEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DIFFERENCES_FIELD_NUMBER: builtins.int
-    DIFFERENCE_COUNT_FIELD_NUMBER: builtins.int
-    FINDINGS_FIELD_NUMBER: builtins.int
-    TRANSFERS_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    OWN_BALANCES_MINOR_FIELD_NUMBER: builtins.int
-    STOPPED_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    UNAPPLIED_MINOR_FIELD_NUMBER: builtins.int
-    IS_CORRECTED_FIELD_NUMBER: builtins.int
-    PENDING_CORRECTIONS_FIELD_NUMBER: builtins.int
-    difference_count: builtins.int
+    DIFFERENCES_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_COUNT_FIELD_NUMBER: _builtins.int
+    FINDINGS_FIELD_NUMBER: _builtins.int
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    OWN_BALANCES_MINOR_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    UNAPPLIED_MINOR_FIELD_NUMBER: _builtins.int
+    IS_CORRECTED_FIELD_NUMBER: _builtins.int
+    PENDING_CORRECTIONS_FIELD_NUMBER: _builtins.int
+    difference_count: _builtins.int
     """The total number of accounts with a difference, including those that are not listed."""
-    transfers: builtins.int
+    transfers: _builtins.int
     """The number of transfers that the ledger listed."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of all amounts in this response, as an ISO 4217 code such as `INR`."""
-    stopped: builtins.str
+    stopped: _builtins.str
     """The reason why the node had stopped processing transactions before this call. It is empty if the node had not
     stopped.
     """
-    digest: builtins.str
+    digest: _builtins.str
     """A digest of all differences, including those that are not listed. Pass it as `ReconcileRequest.digest` to
     correct exactly these differences.
     """
-    is_corrected: builtins.bool
+    is_corrected: _builtins.bool
     """True if the corrections were ordered and the node is processing transactions again. It can be true only if the
     request set `correct`.
     """
-    pending_corrections: builtins.int
+    pending_corrections: _builtins.int
     """The number of correcting transfers that the ledger had not answered after 30 seconds. The node keeps retrying
     them.
     """
-    @property
-    def differences(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LedgerDifference]:
+    @_builtins.property
+    def differences(self) -> _containers.RepeatedCompositeFieldContainer[Global___LedgerDifference]:
         """The accounts for which the transfers in the ledger do not match the node's journal, up to the first 1,000."""
 
-    @property
-    def findings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def findings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Human-readable descriptions of other problems, such as a balance in the `@suspense` account that the transfers
         do not explain.
         """
 
-    @property
-    def own_balances_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def own_balances_minor(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps each of the bank's internal accounts (`@suspense`, `@clearing`, `@settlement` and `@unapplied`) to its
         balance in the ledger, in minor units.
         """
 
-    @property
-    def unapplied_minor(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def unapplied_minor(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps a customer's name to the net amount that the internal account `@unapplied` has received on their behalf,
         because their own account rejected a transfer. Each value is a decimal integer in minor units, and is negative
         if `@unapplied` paid on the customer's behalf. The map contains the first 1,000 customers for whom
@@ -1360,42 +1490,50 @@ class ReconcileResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        differences: collections.abc.Iterable[Global___LedgerDifference] | None = ...,
-        difference_count: builtins.int = ...,
-        findings: collections.abc.Iterable[builtins.str] | None = ...,
-        transfers: builtins.int = ...,
-        currency: builtins.str = ...,
-        own_balances_minor: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        stopped: builtins.str = ...,
-        digest: builtins.str = ...,
-        unapplied_minor: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        is_corrected: builtins.bool = ...,
-        pending_corrections: builtins.int = ...,
+        differences: _abc.Iterable[Global___LedgerDifference] | None = ...,
+        difference_count: _builtins.int = ...,
+        findings: _abc.Iterable[_builtins.str] | None = ...,
+        transfers: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        own_balances_minor: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        stopped: _builtins.str = ...,
+        digest: _builtins.str = ...,
+        unapplied_minor: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        is_corrected: _builtins.bool = ...,
+        pending_corrections: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "difference_count", b"difference_count", "differences", b"differences", "digest", b"digest", "findings", b"findings", "is_corrected", b"is_corrected", "own_balances_minor", b"own_balances_minor", "pending_corrections", b"pending_corrections", "stopped", b"stopped", "transfers", b"transfers", "unapplied_minor", b"unapplied_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "difference_count", b"difference_count", "differences", b"differences", "digest", b"digest", "findings", b"findings", "is_corrected", b"is_corrected", "own_balances_minor", b"own_balances_minor", "pending_corrections", b"pending_corrections", "stopped", b"stopped", "transfers", b"transfers", "unapplied_minor", b"unapplied_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReconcileResponse: typing_extensions.TypeAlias = ReconcileResponse
+Global___ReconcileResponse: _TypeAlias = ReconcileResponse  # noqa: Y015
 
-@typing.final
-class LedgerDifference(google.protobuf.message.Message):
+@_typing.final
+class LedgerDifference(_message.Message):
     """A difference between a bank's own ledger and the journal of the bank's node, for one account."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    MISSING_MINOR_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    MISSING_MINOR_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The name of the account."""
-    missing_minor: builtins.str
+    missing_minor: _builtins.str
     """The amount that must be credited to the account to remove the difference, in minor units. A negative amount
     must be debited. It is a decimal string, because it can exceed 64 bits.
     """
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        missing_minor: builtins.str = ...,
+        account: _builtins.str = ...,
+        missing_minor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "missing_minor", b"missing_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "missing_minor", b"missing_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LedgerDifference: typing_extensions.TypeAlias = LedgerDifference
+Global___LedgerDifference: _TypeAlias = LedgerDifference  # noqa: Y015

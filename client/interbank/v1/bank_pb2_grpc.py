@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import bank_pb2 as interbank_dot_v1_dot_bank__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/bank_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/bank_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class BankServiceStub(object):
+class BankServiceStub:
     """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
     bank serves it.
     """
@@ -83,7 +83,7 @@ class BankServiceStub(object):
                 _registered_method=True)
 
 
-class BankServiceServicer(object):
+class BankServiceServicer:
     """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
     bank serves it.
     """
@@ -231,7 +231,7 @@ def add_BankServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class BankService(object):
+class BankService:
     """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
     bank serves it.
     """

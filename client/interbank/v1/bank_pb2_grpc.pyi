@@ -12,258 +12,39 @@ One round of this protocol is called an **attempt**, and belongs to one **epoch*
 counter that increases each time the gateway starts or a new leader takes over.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.bank_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import bank_pb2 as _bank_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_BankServiceTransactType = typing_extensions.TypeVar(
-    '_BankServiceTransactType',
-    grpc.StreamStreamMultiCallable[
-        interbank.v1.bank_pb2.TransactRequest,
-        interbank.v1.bank_pb2.TransactResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.bank_pb2.TransactRequest,
-        interbank.v1.bank_pb2.TransactResponse,
-    ],
-    default=grpc.StreamStreamMultiCallable[
-        interbank.v1.bank_pb2.TransactRequest,
-        interbank.v1.bank_pb2.TransactResponse,
-    ],
-)
 
-_BankServiceCompareHeadsType = typing_extensions.TypeVar(
-    '_BankServiceCompareHeadsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.CompareHeadsRequest,
-        interbank.v1.bank_pb2.CompareHeadsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.CompareHeadsRequest,
-        interbank.v1.bank_pb2.CompareHeadsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.CompareHeadsRequest,
-        interbank.v1.bank_pb2.CompareHeadsResponse,
-    ],
-)
-
-_BankServiceGetBalancesType = typing_extensions.TypeVar(
-    '_BankServiceGetBalancesType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetBalancesRequest,
-        interbank.v1.bank_pb2.GetBalancesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetBalancesRequest,
-        interbank.v1.bank_pb2.GetBalancesResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetBalancesRequest,
-        interbank.v1.bank_pb2.GetBalancesResponse,
-    ],
-)
-
-_BankServiceListBalancesType = typing_extensions.TypeVar(
-    '_BankServiceListBalancesType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListBalancesRequest,
-        interbank.v1.bank_pb2.ListBalancesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListBalancesRequest,
-        interbank.v1.bank_pb2.ListBalancesResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListBalancesRequest,
-        interbank.v1.bank_pb2.ListBalancesResponse,
-    ],
-)
-
-_BankServiceGetTransactionsType = typing_extensions.TypeVar(
-    '_BankServiceGetTransactionsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTransactionsRequest,
-        interbank.v1.bank_pb2.GetTransactionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTransactionsRequest,
-        interbank.v1.bank_pb2.GetTransactionsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTransactionsRequest,
-        interbank.v1.bank_pb2.GetTransactionsResponse,
-    ],
-)
-
-_BankServiceListInDoubtType = typing_extensions.TypeVar(
-    '_BankServiceListInDoubtType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListInDoubtRequest,
-        interbank.v1.bank_pb2.ListInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListInDoubtRequest,
-        interbank.v1.bank_pb2.ListInDoubtResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListInDoubtRequest,
-        interbank.v1.bank_pb2.ListInDoubtResponse,
-    ],
-)
-
-_BankServiceSendInquiryType = typing_extensions.TypeVar(
-    '_BankServiceSendInquiryType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.SendInquiryRequest,
-        interbank.v1.bank_pb2.SendInquiryResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.SendInquiryRequest,
-        interbank.v1.bank_pb2.SendInquiryResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.SendInquiryRequest,
-        interbank.v1.bank_pb2.SendInquiryResponse,
-    ],
-)
-
-_BankServiceGetTotalsType = typing_extensions.TypeVar(
-    '_BankServiceGetTotalsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTotalsRequest,
-        interbank.v1.bank_pb2.GetTotalsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTotalsRequest,
-        interbank.v1.bank_pb2.GetTotalsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTotalsRequest,
-        interbank.v1.bank_pb2.GetTotalsResponse,
-    ],
-)
-
-_BankServiceReconcileType = typing_extensions.TypeVar(
-    '_BankServiceReconcileType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ReconcileRequest,
-        interbank.v1.bank_pb2.ReconcileResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ReconcileRequest,
-        interbank.v1.bank_pb2.ReconcileResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ReconcileRequest,
-        interbank.v1.bank_pb2.ReconcileResponse,
-    ],
-)
-
-class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompareHeadsType, _BankServiceGetBalancesType, _BankServiceListBalancesType, _BankServiceGetTransactionsType, _BankServiceListInDoubtType, _BankServiceSendInquiryType, _BankServiceGetTotalsType, _BankServiceReconcileType]):
+class BankServiceStub:
     """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
     bank serves it.
     """
 
-    @typing.overload
-    def __init__(self: BankServiceStub[
-        grpc.StreamStreamMultiCallable[
-            interbank.v1.bank_pb2.TransactRequest,
-            interbank.v1.bank_pb2.TransactResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.CompareHeadsRequest,
-            interbank.v1.bank_pb2.CompareHeadsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.GetBalancesRequest,
-            interbank.v1.bank_pb2.GetBalancesResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.ListBalancesRequest,
-            interbank.v1.bank_pb2.ListBalancesResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.GetTransactionsRequest,
-            interbank.v1.bank_pb2.GetTransactionsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.ListInDoubtRequest,
-            interbank.v1.bank_pb2.ListInDoubtResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.SendInquiryRequest,
-            interbank.v1.bank_pb2.SendInquiryResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.GetTotalsRequest,
-            interbank.v1.bank_pb2.GetTotalsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.ReconcileRequest,
-            interbank.v1.bank_pb2.ReconcileResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: BankServiceStub[
-        grpc.aio.StreamStreamMultiCallable[
-            interbank.v1.bank_pb2.TransactRequest,
-            interbank.v1.bank_pb2.TransactResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.CompareHeadsRequest,
-            interbank.v1.bank_pb2.CompareHeadsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.GetBalancesRequest,
-            interbank.v1.bank_pb2.GetBalancesResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.ListBalancesRequest,
-            interbank.v1.bank_pb2.ListBalancesResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.GetTransactionsRequest,
-            interbank.v1.bank_pb2.GetTransactionsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.ListInDoubtRequest,
-            interbank.v1.bank_pb2.ListInDoubtResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.SendInquiryRequest,
-            interbank.v1.bank_pb2.SendInquiryResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.GetTotalsRequest,
-            interbank.v1.bank_pb2.GetTotalsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_pb2.ReconcileRequest,
-            interbank.v1.bank_pb2.ReconcileResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Transact: _BankServiceTransactType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> BankServiceAsyncStub: ...
+    Transact: _grpc.StreamStreamMultiCallable[_bank_pb2.TransactRequest, _bank_pb2.TransactResponse]
     """Carries all of the bank's transactions over one long-lived stream. Each message, in either direction, is one
     batch. The bank sends the first message, which lists its in-doubt transactions. The gateway may send further
     requests before earlier ones are acknowledged, and the bank applies them in order.
@@ -272,19 +53,16 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     bank ends streams from older epochs with `FAILED_PRECONDITION`. A malformed message ends the stream with
     `INVALID_ARGUMENT`.
     """
-
-    CompareHeads: _BankServiceCompareHeadsType
+    CompareHeads: _grpc.UnaryUnaryMultiCallable[_bank_pb2.CompareHeadsRequest, _bank_pb2.CompareHeadsResponse]
     """Exchanges the information with which the gateway and the bank check each other's hash chains against their
     stored checkpoints. The gateway calls it before opening a `Transact` stream, in order to detect a stale,
     truncated or rewritten database on either side.
     """
-
-    GetBalances: _BankServiceGetBalancesType
+    GetBalances: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetBalancesRequest, _bank_pb2.GetBalancesResponse]
     """Returns the balance of a user's account at this bank. The call fails with `UNAVAILABLE` if the bank keeps its
     own ledger and that ledger is unavailable or must be reconciled first.
     """
-
-    ListBalances: _BankServiceListBalancesType
+    ListBalances: _grpc.UnaryUnaryMultiCallable[_bank_pb2.ListBalancesRequest, _bank_pb2.ListBalancesResponse]
     """Returns a page of the customers' balances, ordered by user name.
 
     Errors:
@@ -292,26 +70,21 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     - `INVALID_ARGUMENT`: `after` is not a user name, or `limit` exceeds 1,000.
     - `UNAVAILABLE`: the bank keeps its own ledger, and that ledger is unavailable or must be reconciled first.
     """
-
-    GetTransactions: _BankServiceGetTransactionsType
+    GetTransactions: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse]
     """Returns this bank's records of every attempt with a given payment ID, for all initiators and epochs. The call
     fails with `INVALID_ARGUMENT` if the ID is not 16 bytes long.
     """
-
-    ListInDoubt: _BankServiceListInDoubtType
+    ListInDoubt: _grpc.UnaryUnaryMultiCallable[_bank_pb2.ListInDoubtRequest, _bank_pb2.ListInDoubtResponse]
     """Lists the bank's in-doubt transactions, oldest first. These are the transactions for which the bank has voted
     yes but has not received the decision.
     """
-
-    SendInquiry: _BankServiceSendInquiryType
+    SendInquiry: _grpc.UnaryUnaryMultiCallable[_bank_pb2.SendInquiryRequest, _bank_pb2.SendInquiryResponse]
     """Makes the bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call
     fails with `UNAVAILABLE` if the bank cannot reach the gateway.
     """
-
-    GetTotals: _BankServiceGetTotalsType
+    GetTotals: _grpc.UnaryUnaryMultiCallable[_bank_pb2.GetTotalsRequest, _bank_pb2.GetTotalsResponse]
     """Returns the totals of the bank's accounts, and verifies every balance against the bank's journal."""
-
-    Reconcile: _BankServiceReconcileType
+    Reconcile: _grpc.UnaryUnaryMultiCallable[_bank_pb2.ReconcileRequest, _bank_pb2.ReconcileResponse]
     """For a bank that keeps its own ledger, compares that ledger with the records of the bank's node, and optionally
     corrects the ledger. The call reads every transfer in the ledger.
 
@@ -322,56 +95,75 @@ class BankServiceStub(typing.Generic[_BankServiceTransactType, _BankServiceCompa
     - `UNAVAILABLE`: the ledger cannot be read.
     """
 
-BankServiceAsyncStub: typing_extensions.TypeAlias = BankServiceStub[
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.bank_pb2.TransactRequest,
-        interbank.v1.bank_pb2.TransactResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.CompareHeadsRequest,
-        interbank.v1.bank_pb2.CompareHeadsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetBalancesRequest,
-        interbank.v1.bank_pb2.GetBalancesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListBalancesRequest,
-        interbank.v1.bank_pb2.ListBalancesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTransactionsRequest,
-        interbank.v1.bank_pb2.GetTransactionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ListInDoubtRequest,
-        interbank.v1.bank_pb2.ListInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.SendInquiryRequest,
-        interbank.v1.bank_pb2.SendInquiryResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.GetTotalsRequest,
-        interbank.v1.bank_pb2.GetTotalsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_pb2.ReconcileRequest,
-        interbank.v1.bank_pb2.ReconcileResponse,
-    ],
-]
-
-class BankServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class BankServiceAsyncStub(BankServiceStub):
     """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
     bank serves it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Transact: _aio.StreamStreamMultiCallable[_bank_pb2.TransactRequest, _bank_pb2.TransactResponse]  # type: ignore[assignment]
+    """Carries all of the bank's transactions over one long-lived stream. Each message, in either direction, is one
+    batch. The bank sends the first message, which lists its in-doubt transactions. The gateway may send further
+    requests before earlier ones are acknowledged, and the bank applies them in order.
+
+    The gateway sends its epoch in the metadata entry `x-epoch`. While a stream from a newer epoch is open, the
+    bank ends streams from older epochs with `FAILED_PRECONDITION`. A malformed message ends the stream with
+    `INVALID_ARGUMENT`.
+    """
+    CompareHeads: _aio.UnaryUnaryMultiCallable[_bank_pb2.CompareHeadsRequest, _bank_pb2.CompareHeadsResponse]  # type: ignore[assignment]
+    """Exchanges the information with which the gateway and the bank check each other's hash chains against their
+    stored checkpoints. The gateway calls it before opening a `Transact` stream, in order to detect a stale,
+    truncated or rewritten database on either side.
+    """
+    GetBalances: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetBalancesRequest, _bank_pb2.GetBalancesResponse]  # type: ignore[assignment]
+    """Returns the balance of a user's account at this bank. The call fails with `UNAVAILABLE` if the bank keeps its
+    own ledger and that ledger is unavailable or must be reconciled first.
+    """
+    ListBalances: _aio.UnaryUnaryMultiCallable[_bank_pb2.ListBalancesRequest, _bank_pb2.ListBalancesResponse]  # type: ignore[assignment]
+    """Returns a page of the customers' balances, ordered by user name.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: `after` is not a user name, or `limit` exceeds 1,000.
+    - `UNAVAILABLE`: the bank keeps its own ledger, and that ledger is unavailable or must be reconciled first.
+    """
+    GetTransactions: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetTransactionsRequest, _bank_pb2.GetTransactionsResponse]  # type: ignore[assignment]
+    """Returns this bank's records of every attempt with a given payment ID, for all initiators and epochs. The call
+    fails with `INVALID_ARGUMENT` if the ID is not 16 bytes long.
+    """
+    ListInDoubt: _aio.UnaryUnaryMultiCallable[_bank_pb2.ListInDoubtRequest, _bank_pb2.ListInDoubtResponse]  # type: ignore[assignment]
+    """Lists the bank's in-doubt transactions, oldest first. These are the transactions for which the bank has voted
+    yes but has not received the decision.
+    """
+    SendInquiry: _aio.UnaryUnaryMultiCallable[_bank_pb2.SendInquiryRequest, _bank_pb2.SendInquiryResponse]  # type: ignore[assignment]
+    """Makes the bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call
+    fails with `UNAVAILABLE` if the bank cannot reach the gateway.
+    """
+    GetTotals: _aio.UnaryUnaryMultiCallable[_bank_pb2.GetTotalsRequest, _bank_pb2.GetTotalsResponse]  # type: ignore[assignment]
+    """Returns the totals of the bank's accounts, and verifies every balance against the bank's journal."""
+    Reconcile: _aio.UnaryUnaryMultiCallable[_bank_pb2.ReconcileRequest, _bank_pb2.ReconcileResponse]  # type: ignore[assignment]
+    """For a bank that keeps its own ledger, compares that ledger with the records of the bank's node, and optionally
+    corrects the ledger. The call reads every transfer in the ledger.
+
+    Errors:
+
+    - `FAILED_PRECONDITION`: the bank does not keep its own ledger, or has not approved the corrections.
+    - `INVALID_ARGUMENT`: `correct` is set without a valid `actor` and `reason`.
+    - `UNAVAILABLE`: the ledger cannot be read.
+    """
+
+class BankServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets the gateway run transactions at a bank, and lets the gateway and operators inspect the bank's ledger. Every
+    bank serves it.
+    """
+
+    @_abc_1.abstractmethod
     def Transact(
         self,
-        request_iterator: _MaybeAsyncIterator[interbank.v1.bank_pb2.TransactRequest],
+        request_iterator: _MaybeAsyncIterator[_bank_pb2.TransactRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.bank_pb2.TransactResponse], collections.abc.AsyncIterator[interbank.v1.bank_pb2.TransactResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_bank_pb2.TransactResponse], _abc.AsyncIterator[_bank_pb2.TransactResponse]]:
         """Carries all of the bank's transactions over one long-lived stream. Each message, in either direction, is one
         batch. The bank sends the first message, which lists its in-doubt transactions. The gateway may send further
         requests before earlier ones are acknowledged, and the bank applies them in order.
@@ -381,33 +173,33 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         `INVALID_ARGUMENT`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CompareHeads(
         self,
-        request: interbank.v1.bank_pb2.CompareHeadsRequest,
+        request: _bank_pb2.CompareHeadsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.CompareHeadsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.CompareHeadsResponse]]:
+    ) -> _typing.Union[_bank_pb2.CompareHeadsResponse, _abc.Awaitable[_bank_pb2.CompareHeadsResponse]]:
         """Exchanges the information with which the gateway and the bank check each other's hash chains against their
         stored checkpoints. The gateway calls it before opening a `Transact` stream, in order to detect a stale,
         truncated or rewritten database on either side.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetBalances(
         self,
-        request: interbank.v1.bank_pb2.GetBalancesRequest,
+        request: _bank_pb2.GetBalancesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.GetBalancesResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetBalancesResponse]]:
+    ) -> _typing.Union[_bank_pb2.GetBalancesResponse, _abc.Awaitable[_bank_pb2.GetBalancesResponse]]:
         """Returns the balance of a user's account at this bank. The call fails with `UNAVAILABLE` if the bank keeps its
         own ledger and that ledger is unavailable or must be reconciled first.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListBalances(
         self,
-        request: interbank.v1.bank_pb2.ListBalancesRequest,
+        request: _bank_pb2.ListBalancesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.ListBalancesResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ListBalancesResponse]]:
+    ) -> _typing.Union[_bank_pb2.ListBalancesResponse, _abc.Awaitable[_bank_pb2.ListBalancesResponse]]:
         """Returns a page of the customers' balances, ordered by user name.
 
         Errors:
@@ -416,50 +208,50 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank keeps its own ledger, and that ledger is unavailable or must be reconciled first.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetTransactions(
         self,
-        request: interbank.v1.bank_pb2.GetTransactionsRequest,
+        request: _bank_pb2.GetTransactionsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.GetTransactionsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetTransactionsResponse]]:
+    ) -> _typing.Union[_bank_pb2.GetTransactionsResponse, _abc.Awaitable[_bank_pb2.GetTransactionsResponse]]:
         """Returns this bank's records of every attempt with a given payment ID, for all initiators and epochs. The call
         fails with `INVALID_ARGUMENT` if the ID is not 16 bytes long.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListInDoubt(
         self,
-        request: interbank.v1.bank_pb2.ListInDoubtRequest,
+        request: _bank_pb2.ListInDoubtRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.ListInDoubtResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ListInDoubtResponse]]:
+    ) -> _typing.Union[_bank_pb2.ListInDoubtResponse, _abc.Awaitable[_bank_pb2.ListInDoubtResponse]]:
         """Lists the bank's in-doubt transactions, oldest first. These are the transactions for which the bank has voted
         yes but has not received the decision.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SendInquiry(
         self,
-        request: interbank.v1.bank_pb2.SendInquiryRequest,
+        request: _bank_pb2.SendInquiryRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.SendInquiryResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.SendInquiryResponse]]:
+    ) -> _typing.Union[_bank_pb2.SendInquiryResponse, _abc.Awaitable[_bank_pb2.SendInquiryResponse]]:
         """Makes the bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call
         fails with `UNAVAILABLE` if the bank cannot reach the gateway.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetTotals(
         self,
-        request: interbank.v1.bank_pb2.GetTotalsRequest,
+        request: _bank_pb2.GetTotalsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.GetTotalsResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.GetTotalsResponse]]:
+    ) -> _typing.Union[_bank_pb2.GetTotalsResponse, _abc.Awaitable[_bank_pb2.GetTotalsResponse]]:
         """Returns the totals of the bank's accounts, and verifies every balance against the bank's journal."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Reconcile(
         self,
-        request: interbank.v1.bank_pb2.ReconcileRequest,
+        request: _bank_pb2.ReconcileRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_pb2.ReconcileResponse, collections.abc.Awaitable[interbank.v1.bank_pb2.ReconcileResponse]]:
+    ) -> _typing.Union[_bank_pb2.ReconcileResponse, _abc.Awaitable[_bank_pb2.ReconcileResponse]]:
         """For a bank that keeps its own ledger, compares that ledger with the records of the bank's node, and optionally
         corrects the ledger. The call reads every transfer in the ledger.
 
@@ -470,4 +262,4 @@ class BankServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the ledger cannot be read.
         """
 
-def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_BankServiceServicer_to_server(servicer: BankServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

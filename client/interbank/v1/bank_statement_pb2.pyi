@@ -3,30 +3,30 @@
 isort:skip_file
 The API with which operators credit the top-ups that members have sent to a bank's real account."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _StatementRefusalCode:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _StatementRefusalCodeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_StatementRefusalCode.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _StatementRefusalCodeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StatementRefusalCode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     STATEMENT_REFUSAL_CODE_UNSPECIFIED: _StatementRefusalCode.ValueType  # 0
     STATEMENT_REFUSAL_CODE_DOES_NOT_ADD_UP: _StatementRefusalCode.ValueType  # 1
     """The entries do not lead from the statement's opening balance to its closing balance."""
@@ -69,14 +69,14 @@ statement has not been imported.
 """
 STATEMENT_REFUSAL_CODE_AWAITS_APPROVAL: StatementRefusalCode.ValueType  # 8
 """An earlier statement is waiting for a second operator, and this one can only follow it."""
-Global___StatementRefusalCode: typing_extensions.TypeAlias = StatementRefusalCode
+Global___StatementRefusalCode: _TypeAlias = StatementRefusalCode  # noqa: Y015
 
 class _TransferDisposition:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _TransferDispositionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransferDisposition.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _TransferDispositionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TransferDisposition.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     TRANSFER_DISPOSITION_UNSPECIFIED: _TransferDisposition.ValueType  # 0
     TRANSFER_DISPOSITION_CASH_PAID_IN: _TransferDisposition.ValueType  # 1
     """Staff have paid cash from the cash desks into the account."""
@@ -111,14 +111,14 @@ foreign currency and no entry that concerns a payout can be one.
 """
 TRANSFER_DISPOSITION_OTHER_DEBIT: TransferDisposition.ValueType  # 6
 """The debit is not a settlement after all."""
-Global___TransferDisposition: typing_extensions.TypeAlias = TransferDisposition
+Global___TransferDisposition: _TypeAlias = TransferDisposition  # noqa: Y015
 
 class _BankTransferState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _BankTransferStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_BankTransferState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _BankTransferStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BankTransferState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     BANK_TRANSFER_STATE_UNSPECIFIED: _BankTransferState.ValueType  # 0
     BANK_TRANSFER_STATE_MATCHED: _BankTransferState.ValueType  # 1
     """The reference names an account, which has not been credited yet. An import credits only such transfers."""
@@ -233,377 +233,407 @@ account did not exist yet. Only an operator can credit it.
 """
 BANK_TRANSFER_STATE_ALREADY_RECORDED: BankTransferState.ValueType  # 20
 """The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
-Global___BankTransferState: typing_extensions.TypeAlias = BankTransferState
+Global___BankTransferState: _TypeAlias = BankTransferState  # noqa: Y015
 
-@typing.final
-class BankStatement(google.protobuf.message.Message):
+@_typing.final
+class BankStatement(_message.Message):
     """The content of one or more camt.053 or camt.052 files for one real bank account."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IBAN_FIELD_NUMBER: builtins.int
-    ENTRIES_FIELD_NUMBER: builtins.int
-    CLOSING_BALANCE_MINOR_FIELD_NUMBER: builtins.int
-    CLOSING_CURRENCY_FIELD_NUMBER: builtins.int
-    CLOSING_DATE_FIELD_NUMBER: builtins.int
-    PARTS_FIELD_NUMBER: builtins.int
-    iban: builtins.str
+    IBAN_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    CLOSING_BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    CLOSING_CURRENCY_FIELD_NUMBER: _builtins.int
+    CLOSING_DATE_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    iban: _builtins.str
     """The IBAN of the real account."""
-    closing_balance_minor: builtins.int
+    closing_balance_minor: _builtins.int
     """The last closing booked balance, in minor units of `closing_currency`. The gateway ignores this field and the
     next two, which `parts` has replaced.
     """
-    closing_currency: builtins.str
+    closing_currency: _builtins.str
     """The currency of the closing balance, as an ISO 4217 code."""
-    closing_date: builtins.str
+    closing_date: _builtins.str
     """The date of the closing balance, written `YYYY-MM-DD`."""
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankStatementEntry]:
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankStatementEntry]:
         """Up to 50,000 entries, in the order of `parts`. An entry that combines several transfers appears once for each."""
 
-    @property
-    def parts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementPart]:
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatementPart]:
         """The statements that the files contain, oldest first. Required. They are imported together or not at all."""
 
     def __init__(
         self,
         *,
-        iban: builtins.str = ...,
-        entries: collections.abc.Iterable[Global___BankStatementEntry] | None = ...,
-        closing_balance_minor: builtins.int | None = ...,
-        closing_currency: builtins.str = ...,
-        closing_date: builtins.str = ...,
-        parts: collections.abc.Iterable[Global___StatementPart] | None = ...,
+        iban: _builtins.str = ...,
+        entries: _abc.Iterable[Global___BankStatementEntry] | None = ...,
+        closing_balance_minor: _builtins.int | None = ...,
+        closing_currency: _builtins.str = ...,
+        closing_date: _builtins.str = ...,
+        parts: _abc.Iterable[Global___StatementPart] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_currency", b"closing_currency", "closing_date", b"closing_date", "entries", b"entries", "iban", b"iban", "parts", b"parts"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]) -> typing.Literal["closing_balance_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_currency", b"closing_currency", "closing_date", b"closing_date", "entries", b"entries", "iban", b"iban", "parts", b"parts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__closing_balance_minor: _TypeAlias = _typing.Literal["closing_balance_minor"]  # noqa: Y015
+    _WhichOneofArgType__closing_balance_minor: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__closing_balance_minor) -> _WhichOneofReturnType__closing_balance_minor | None: ...
 
-Global___BankStatement: typing_extensions.TypeAlias = BankStatement
+Global___BankStatement: _TypeAlias = BankStatement  # noqa: Y015
 
-@typing.final
-class StatementPart(google.protobuf.message.Message):
+@_typing.final
+class StatementPart(_message.Message):
     """One statement of an upload, with its balances. A balance is negative if the account is overdrawn."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ENTRY_COUNT_FIELD_NUMBER: builtins.int
-    OPENING_BALANCE_MINOR_FIELD_NUMBER: builtins.int
-    CLOSING_BALANCE_MINOR_FIELD_NUMBER: builtins.int
-    OPENING_DATE_FIELD_NUMBER: builtins.int
-    CLOSING_DATE_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    SEQUENCE_NUMBER_FIELD_NUMBER: builtins.int
-    PREVIOUS_CLOSING_DATE_FIELD_NUMBER: builtins.int
-    FROM_DATE_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ENTRY_COUNT_FIELD_NUMBER: _builtins.int
+    OPENING_BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    CLOSING_BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    OPENING_DATE_FIELD_NUMBER: _builtins.int
+    CLOSING_DATE_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    SEQUENCE_NUMBER_FIELD_NUMBER: _builtins.int
+    PREVIOUS_CLOSING_DATE_FIELD_NUMBER: _builtins.int
+    FROM_DATE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the file, which appears in a refusal."""
-    entry_count: builtins.int
+    entry_count: _builtins.int
     """How many of `BankStatement.entries` belong to this part. They follow the entries of the earlier parts."""
-    opening_balance_minor: builtins.int
+    opening_balance_minor: _builtins.int
     """The booked balance before the first entry, in minor units of `currency`, if the statement reports one."""
-    closing_balance_minor: builtins.int
+    closing_balance_minor: _builtins.int
     """The booked balance after the last entry, in minor units of `currency`, if the statement reports one."""
-    opening_date: builtins.str
+    opening_date: _builtins.str
     """The date of the opening balance, written `YYYY-MM-DD`. It may be empty."""
-    closing_date: builtins.str
+    closing_date: _builtins.str
     """The date of the closing balance, written `YYYY-MM-DD`. It may be empty."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the balances, as an ISO 4217 code. It may be empty if the statement reports no balance."""
-    sequence_number: builtins.int
+    sequence_number: _builtins.int
     """The bank's number of a camt.053 statement (`ElctrncSeqNb`, or else `LglSeqNb`), or 0. The gateway uses this
     field and the next two to notice skipped days.
     """
-    previous_closing_date: builtins.str
+    previous_closing_date: _builtins.str
     """The date of a camt.053 statement's previous closing balance (`PRCD`), written `YYYY-MM-DD`. It may be empty."""
-    from_date: builtins.str
+    from_date: _builtins.str
     """The first whole day of the period that the statement names (`FrToDt`), written `YYYY-MM-DD`. It may be empty."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        entry_count: builtins.int = ...,
-        opening_balance_minor: builtins.int | None = ...,
-        closing_balance_minor: builtins.int | None = ...,
-        opening_date: builtins.str = ...,
-        closing_date: builtins.str = ...,
-        currency: builtins.str = ...,
-        sequence_number: builtins.int = ...,
-        previous_closing_date: builtins.str = ...,
-        from_date: builtins.str = ...,
+        name: _builtins.str = ...,
+        entry_count: _builtins.int = ...,
+        opening_balance_minor: _builtins.int | None = ...,
+        closing_balance_minor: _builtins.int | None = ...,
+        opening_date: _builtins.str = ...,
+        closing_date: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        sequence_number: _builtins.int = ...,
+        previous_closing_date: _builtins.str = ...,
+        from_date: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "opening_balance_minor", b"opening_balance_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "currency", b"currency", "entry_count", b"entry_count", "from_date", b"from_date", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date", "previous_closing_date", b"previous_closing_date", "sequence_number", b"sequence_number"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]) -> typing.Literal["closing_balance_minor"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_opening_balance_minor", b"_opening_balance_minor"]) -> typing.Literal["opening_balance_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "opening_balance_minor", b"opening_balance_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "currency", b"currency", "entry_count", b"entry_count", "from_date", b"from_date", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date", "previous_closing_date", b"previous_closing_date", "sequence_number", b"sequence_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__closing_balance_minor: _TypeAlias = _typing.Literal["closing_balance_minor"]  # noqa: Y015
+    _WhichOneofArgType__closing_balance_minor: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]  # noqa: Y015
+    _WhichOneofReturnType__opening_balance_minor: _TypeAlias = _typing.Literal["opening_balance_minor"]  # noqa: Y015
+    _WhichOneofArgType__opening_balance_minor: _TypeAlias = _typing.Literal["_opening_balance_minor", b"_opening_balance_minor"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__closing_balance_minor) -> _WhichOneofReturnType__closing_balance_minor | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__opening_balance_minor) -> _WhichOneofReturnType__opening_balance_minor | None: ...
 
-Global___StatementPart: typing_extensions.TypeAlias = StatementPart
+Global___StatementPart: _TypeAlias = StatementPart  # noqa: Y015
 
-@typing.final
-class StatementCorrection(google.protobuf.message.Message):
+@_typing.final
+class StatementCorrection(_message.Message):
     """An operator's decision to import a statement that was refused. It is a line of the reconciliation until a later
     statement supplies the missing entries.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DIFFERENCE_MINOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    difference_minor: builtins.int
+    DIFFERENCE_MINOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    difference_minor: _builtins.int
     """The amount to add to the recorded balance, in minor units. It must equal `StatementRefusal.difference_minor`."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the correction: up to 140 characters on one line. Required."""
     def __init__(
         self,
         *,
-        difference_minor: builtins.int = ...,
-        reason: builtins.str = ...,
+        difference_minor: _builtins.int = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["difference_minor", b"difference_minor", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["difference_minor", b"difference_minor", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StatementCorrection: typing_extensions.TypeAlias = StatementCorrection
+Global___StatementCorrection: _TypeAlias = StatementCorrection  # noqa: Y015
 
-@typing.final
-class StatementRefusal(google.protobuf.message.Message):
+@_typing.final
+class StatementRefusal(_message.Message):
     """The reason for which an import would change nothing."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CODE_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    DIFFERENCE_MINOR_FIELD_NUMBER: builtins.int
-    IS_CORRECTABLE_FIELD_NUMBER: builtins.int
-    PROPOSAL_ID_FIELD_NUMBER: builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_MINOR_FIELD_NUMBER: _builtins.int
+    IS_CORRECTABLE_FIELD_NUMBER: _builtins.int
+    PROPOSAL_ID_FIELD_NUMBER: _builtins.int
     code: Global___StatementRefusalCode.ValueType
     """The kind of refusal."""
-    message: builtins.str
+    message: _builtins.str
     """The explanation for staff, which names the difference, the last imported day and what to download."""
-    difference_minor: builtins.int
+    difference_minor: _builtins.int
     """The amount that a correction would add to the recorded balance, in minor units. It may be zero or negative."""
-    is_correctable: builtins.bool
+    is_correctable: _builtins.bool
     """True if a `StatementCorrection` with this difference gets the statement imported."""
-    proposal_id: builtins.str
+    proposal_id: _builtins.str
     """For `STATEMENT_REFUSAL_CODE_AWAITS_APPROVAL`, the ID of the proposal that is waiting."""
     def __init__(
         self,
         *,
         code: Global___StatementRefusalCode.ValueType = ...,
-        message: builtins.str = ...,
-        difference_minor: builtins.int = ...,
-        is_correctable: builtins.bool = ...,
-        proposal_id: builtins.str = ...,
+        message: _builtins.str = ...,
+        difference_minor: _builtins.int = ...,
+        is_correctable: _builtins.bool = ...,
+        proposal_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "difference_minor", b"difference_minor", "is_correctable", b"is_correctable", "message", b"message", "proposal_id", b"proposal_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "difference_minor", b"difference_minor", "is_correctable", b"is_correctable", "message", b"message", "proposal_id", b"proposal_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StatementRefusal: typing_extensions.TypeAlias = StatementRefusal
+Global___StatementRefusal: _TypeAlias = StatementRefusal  # noqa: Y015
 
-@typing.final
-class RealAccount(google.protobuf.message.Message):
+@_typing.final
+class RealAccount(_message.Message):
     """What the imported statements say about a bank's real account."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    FIRST_DATE_FIELD_NUMBER: builtins.int
-    IMPORTED_THROUGH_FIELD_NUMBER: builtins.int
-    BALANCE_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    GAPS_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    FIRST_DATE_FIELD_NUMBER: _builtins.int
+    IMPORTED_THROUGH_FIELD_NUMBER: _builtins.int
+    BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The bank of the cluster that the account belongs to."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN of the account."""
-    first_date: builtins.str
+    first_date: _builtins.str
     """The first day that the statements cover, written `YYYY-MM-DD`. It is empty before the first import."""
-    imported_through: builtins.str
+    imported_through: _builtins.str
     """The last day that the statements cover, written `YYYY-MM-DD`. It is empty before the first import."""
-    balance_minor: builtins.int
+    balance_minor: _builtins.int
     """The balance after the last imported entry, in minor units of `currency`."""
-    currency: builtins.str
+    currency: _builtins.str
     """The cluster's currency, as an ISO 4217 code."""
-    @property
-    def gaps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementGap]:
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatementGap]:
         """The days of each correction that no later statement has filled, oldest first."""
 
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        iban: builtins.str = ...,
-        first_date: builtins.str = ...,
-        imported_through: builtins.str = ...,
-        balance_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        gaps: collections.abc.Iterable[Global___StatementGap] | None = ...,
+        bank: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        first_date: _builtins.str = ...,
+        imported_through: _builtins.str = ...,
+        balance_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        gaps: _abc.Iterable[Global___StatementGap] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_minor", b"balance_minor", "bank", b"bank", "currency", b"currency", "first_date", b"first_date", "gaps", b"gaps", "iban", b"iban", "imported_through", b"imported_through"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balance_minor", b"balance_minor", "bank", b"bank", "currency", b"currency", "first_date", b"first_date", "gaps", b"gaps", "iban", b"iban", "imported_through", b"imported_through"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RealAccount: typing_extensions.TypeAlias = RealAccount
+Global___RealAccount: _TypeAlias = RealAccount  # noqa: Y015
 
-@typing.final
-class StatementGap(google.protobuf.message.Message):
+@_typing.final
+class StatementGap(_message.Message):
     """A range of days whose entries may be missing."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIRST_DATE_FIELD_NUMBER: builtins.int
-    LAST_DATE_FIELD_NUMBER: builtins.int
-    first_date: builtins.str
+    FIRST_DATE_FIELD_NUMBER: _builtins.int
+    LAST_DATE_FIELD_NUMBER: _builtins.int
+    first_date: _builtins.str
     """The first day, written `YYYY-MM-DD`."""
-    last_date: builtins.str
+    last_date: _builtins.str
     """The last day, written `YYYY-MM-DD`."""
     def __init__(
         self,
         *,
-        first_date: builtins.str = ...,
-        last_date: builtins.str = ...,
+        first_date: _builtins.str = ...,
+        last_date: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first_date", b"first_date", "last_date", b"last_date"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_date", b"first_date", "last_date", b"last_date"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StatementGap: typing_extensions.TypeAlias = StatementGap
+Global___StatementGap: _TypeAlias = StatementGap  # noqa: Y015
 
-@typing.final
-class BankStatementEntry(google.protobuf.message.Message):
+@_typing.final
+class BankStatementEntry(_message.Message):
     """One transfer into or out of a real bank account."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BOOKING_DATE_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    IS_CREDIT_FIELD_NUMBER: builtins.int
-    IS_BOOKED_FIELD_NUMBER: builtins.int
-    IS_REVERSAL_FIELD_NUMBER: builtins.int
-    BANK_REFERENCE_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    COUNTERPARTY_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    IS_RETURN_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    COUNTERPARTY_IBAN_FIELD_NUMBER: builtins.int
-    FILE_IDS_FIELD_NUMBER: builtins.int
-    BATCH_NUMBER_FIELD_NUMBER: builtins.int
-    booking_date: builtins.str
+    BOOKING_DATE_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    IS_CREDIT_FIELD_NUMBER: _builtins.int
+    IS_BOOKED_FIELD_NUMBER: _builtins.int
+    IS_REVERSAL_FIELD_NUMBER: _builtins.int
+    BANK_REFERENCE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    COUNTERPARTY_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    IS_RETURN_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    COUNTERPARTY_IBAN_FIELD_NUMBER: _builtins.int
+    FILE_IDS_FIELD_NUMBER: _builtins.int
+    BATCH_NUMBER_FIELD_NUMBER: _builtins.int
+    booking_date: _builtins.str
     """The booking date, written `YYYY-MM-DD`. It may be empty if the entry is not booked."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The booked amount, in minor units of `currency`. It is never negative."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amount, as an ISO 4217 code."""
-    is_credit: builtins.bool
+    is_credit: _builtins.bool
     """True if money arrived, and false if money left."""
-    is_booked: builtins.bool
+    is_booked: _builtins.bool
     """True if the entry is final, and false if it is pending or only for information."""
-    is_reversal: builtins.bool
+    is_reversal: _builtins.bool
     """True if the entry reverses an earlier entry, as the entry's `RvslInd` says. See also `is_return`."""
-    bank_reference: builtins.str
+    bank_reference: _builtins.str
     """The real bank's own reference (`AcctSvcrRef`), which may be empty or repeated."""
-    text: builtins.str
+    text: _builtins.str
     """The remittance information: the structured references, and then the free text."""
-    counterparty: builtins.str
+    counterparty: _builtins.str
     """The name of the person who sent the money or, for a debit, who received it."""
-    account: builtins.str
+    account: _builtins.str
     """The account to credit, written `user@BANK`. `PreviewStatement` ignores this field in its request, and sets it
     in its response. `ImportStatement` credits only the entries that have it.
     """
-    is_return: builtins.bool
+    is_return: _builtins.bool
     """True if another mark, usually `RtrInf`, says that the entry undoes an earlier transfer. A return is treated as a
     reversal.
     """
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """The ID that the sender gave to the transfer (`EndToEndId`), if the statement reports one."""
-    counterparty_iban: builtins.str
+    counterparty_iban: _builtins.str
     """For a debit or a return, the IBAN of the other account, if the statement reports one."""
-    file_ids: builtins.str
+    file_ids: _builtins.str
     """For a debit or a return, the IDs of the file that ordered it (`MsgId` and `PmtInfId`), separated by spaces."""
-    batch_number: builtins.int
+    batch_number: _builtins.int
     """The transfers of one part that the bank has booked as a single entry have the same number. It is 0 for any other
     transfer.
     """
     def __init__(
         self,
         *,
-        booking_date: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        is_credit: builtins.bool = ...,
-        is_booked: builtins.bool = ...,
-        is_reversal: builtins.bool = ...,
-        bank_reference: builtins.str = ...,
-        text: builtins.str = ...,
-        counterparty: builtins.str = ...,
-        account: builtins.str = ...,
-        is_return: builtins.bool = ...,
-        end_to_end_id: builtins.str = ...,
-        counterparty_iban: builtins.str = ...,
-        file_ids: builtins.str = ...,
-        batch_number: builtins.int = ...,
+        booking_date: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        is_credit: _builtins.bool = ...,
+        is_booked: _builtins.bool = ...,
+        is_reversal: _builtins.bool = ...,
+        bank_reference: _builtins.str = ...,
+        text: _builtins.str = ...,
+        counterparty: _builtins.str = ...,
+        account: _builtins.str = ...,
+        is_return: _builtins.bool = ...,
+        end_to_end_id: _builtins.str = ...,
+        counterparty_iban: _builtins.str = ...,
+        file_ids: _builtins.str = ...,
+        batch_number: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankStatementEntry: typing_extensions.TypeAlias = BankStatementEntry
+Global___BankStatementEntry: _TypeAlias = BankStatementEntry  # noqa: Y015
 
-@typing.final
-class BankTransfer(google.protobuf.message.Message):
+@_typing.final
+class BankTransfer(_message.Message):
     """An entry of a statement, with its state."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ENTRY_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    IS_RECORDED_FIELD_NUMBER: builtins.int
-    DISPOSITION_FIELD_NUMBER: builtins.int
-    PAYOUT_REFERENCE_FIELD_NUMBER: builtins.int
-    IS_OPEN_FIELD_NUMBER: builtins.int
-    DISMISSED_AT_FIELD_NUMBER: builtins.int
-    CREDIT_ID_FIELD_NUMBER: builtins.int
-    CAN_CREDIT_WITH_OTHERS_FIELD_NUMBER: builtins.int
-    CAN_DISMISS_WITH_OTHERS_FIELD_NUMBER: builtins.int
-    NEEDS_DISPOSITION_FIELD_NUMBER: builtins.int
-    CAN_BE_SETTLEMENT_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    IS_RECORDED_FIELD_NUMBER: _builtins.int
+    DISPOSITION_FIELD_NUMBER: _builtins.int
+    PAYOUT_REFERENCE_FIELD_NUMBER: _builtins.int
+    IS_OPEN_FIELD_NUMBER: _builtins.int
+    DISMISSED_AT_FIELD_NUMBER: _builtins.int
+    CREDIT_ID_FIELD_NUMBER: _builtins.int
+    CAN_CREDIT_WITH_OTHERS_FIELD_NUMBER: _builtins.int
+    CAN_DISMISS_WITH_OTHERS_FIELD_NUMBER: _builtins.int
+    NEEDS_DISPOSITION_FIELD_NUMBER: _builtins.int
+    CAN_BE_SETTLEMENT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The identity of the transfer. It is empty for an entry that is never recorded."""
     state: Global___BankTransferState.ValueType
     """What has become of the entry."""
-    name: builtins.str
+    name: _builtins.str
     """The merchant name or the display name of the owner of `entry.account`, if there is one."""
-    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    reason: _payment_pb2.DeclineReason.ValueType
     """For `BANK_TRANSFER_STATE_DECLINED`, the reason. In a preview, a matched transfer has the reason for which the
     bank would decline it now, if there is one.
     """
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """For `BANK_TRANSFER_STATE_CREDITED`, the ID of the deposit."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank of the cluster whose real account has the entry."""
-    is_recorded: builtins.bool
+    is_recorded: _builtins.bool
     """True if an imported statement has already contained the transfer."""
     disposition: Global___TransferDisposition.ValueType
     """For `BANK_TRANSFER_STATE_DISMISSED`, why the credit is not deposited, if staff have said so. For
     `BANK_TRANSFER_STATE_DEBIT`, whether they have marked it as a settlement.
     """
-    payout_reference: builtins.str
+    payout_reference: _builtins.str
     """The ID of the payout or of the payout run that the entry concerns, if there is one."""
-    is_open: builtins.bool
+    is_open: _builtins.bool
     """True if the entry is in the unmatched list, or if an import would put it there or credit it."""
-    credit_id: builtins.str
+    credit_id: _builtins.str
     """For a reversal, the ID of the credit that it takes back, if the statements show which one that is."""
-    can_credit_with_others: builtins.bool
+    can_credit_with_others: _builtins.bool
     """True if `ResolveTransfers` can credit the transfer to `entry.account`."""
-    can_dismiss_with_others: builtins.bool
+    can_dismiss_with_others: _builtins.bool
     """True if `ResolveTransfers` can dismiss the entry."""
-    needs_disposition: builtins.bool
+    needs_disposition: _builtins.bool
     """True if `ResolveTransfers` needs a `disposition` to dismiss the entry."""
-    can_be_settlement: builtins.bool
+    can_be_settlement: _builtins.bool
     """True if `ResolveTransfer` can mark the entry as a settlement."""
-    @property
+    @_builtins.property
     def entry(self) -> Global___BankStatementEntry:
         """The entry. Its `account` is the account that has been credited, that the bank has declined, or that is to be
         credited. For any other recorded transfer, it is the account that the reference names, if there is one.
@@ -611,49 +641,52 @@ class BankTransfer(google.protobuf.message.Message):
         is the account that received that deposit.
         """
 
-    @property
-    def dismissed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def dismissed_at(self) -> _timestamp_pb2.Timestamp:
         """For `BANK_TRANSFER_STATE_DISMISSED`, the time of the dismissal, if it was recorded."""
 
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
         entry: Global___BankStatementEntry | None = ...,
         state: Global___BankTransferState.ValueType = ...,
-        name: builtins.str = ...,
-        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
-        transaction_id: builtins.str = ...,
-        bank: builtins.str = ...,
-        is_recorded: builtins.bool = ...,
+        name: _builtins.str = ...,
+        reason: _payment_pb2.DeclineReason.ValueType = ...,
+        transaction_id: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        is_recorded: _builtins.bool = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
-        payout_reference: builtins.str = ...,
-        is_open: builtins.bool = ...,
-        dismissed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        credit_id: builtins.str = ...,
-        can_credit_with_others: builtins.bool = ...,
-        can_dismiss_with_others: builtins.bool = ...,
-        needs_disposition: builtins.bool = ...,
-        can_be_settlement: builtins.bool = ...,
+        payout_reference: _builtins.str = ...,
+        is_open: _builtins.bool = ...,
+        dismissed_at: _timestamp_pb2.Timestamp | None = ...,
+        credit_id: _builtins.str = ...,
+        can_credit_with_others: _builtins.bool = ...,
+        can_dismiss_with_others: _builtins.bool = ...,
+        needs_disposition: _builtins.bool = ...,
+        can_be_settlement: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["dismissed_at", b"dismissed_at", "entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "can_be_settlement", b"can_be_settlement", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dismissed_at", b"dismissed_at", "entry", b"entry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "can_be_settlement", b"can_be_settlement", "can_credit_with_others", b"can_credit_with_others", "can_dismiss_with_others", b"can_dismiss_with_others", "credit_id", b"credit_id", "dismissed_at", b"dismissed_at", "disposition", b"disposition", "entry", b"entry", "id", b"id", "is_open", b"is_open", "is_recorded", b"is_recorded", "name", b"name", "needs_disposition", b"needs_disposition", "payout_reference", b"payout_reference", "reason", b"reason", "state", b"state", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankTransfer: typing_extensions.TypeAlias = BankTransfer
+Global___BankTransfer: _TypeAlias = BankTransfer  # noqa: Y015
 
-@typing.final
-class PreviewStatementRequest(google.protobuf.message.Message):
+@_typing.final
+class PreviewStatementRequest(_message.Message):
     """The request message of `PreviewStatement`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATEMENT_FIELD_NUMBER: builtins.int
-    CORRECTION_FIELD_NUMBER: builtins.int
-    @property
+    STATEMENT_FIELD_NUMBER: _builtins.int
+    CORRECTION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def statement(self) -> Global___BankStatement:
         """The statement. Required."""
 
-    @property
+    @_builtins.property
     def correction(self) -> Global___StatementCorrection:
         """The correction with which the statement would be imported, if it needs one."""
 
@@ -664,46 +697,49 @@ class PreviewStatementRequest(google.protobuf.message.Message):
         statement: Global___BankStatement | None = ...,
         correction: Global___StatementCorrection | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["correction", b"correction", "statement", b"statement"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["correction", b"correction", "statement", b"statement"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["correction", b"correction", "statement", b"statement"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["correction", b"correction", "statement", b"statement"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewStatementRequest: typing_extensions.TypeAlias = PreviewStatementRequest
+Global___PreviewStatementRequest: _TypeAlias = PreviewStatementRequest  # noqa: Y015
 
-@typing.final
-class PreviewStatementResponse(google.protobuf.message.Message):
+@_typing.final
+class PreviewStatementResponse(_message.Message):
     """The response message of `PreviewStatement`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSFERS_FIELD_NUMBER: builtins.int
-    MISSING_FIELD_NUMBER: builtins.int
-    REFUSAL_FIELD_NUMBER: builtins.int
-    HAS_NEWS_FIELD_NUMBER: builtins.int
-    STARTS_ACCOUNT_FIELD_NUMBER: builtins.int
-    SKIPPED_DAYS_FIELD_NUMBER: builtins.int
-    LACKS_UNEXPLAINED_ENTRY_FIELD_NUMBER: builtins.int
-    has_news: builtins.bool
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    HAS_NEWS_FIELD_NUMBER: _builtins.int
+    STARTS_ACCOUNT_FIELD_NUMBER: _builtins.int
+    SKIPPED_DAYS_FIELD_NUMBER: _builtins.int
+    LACKS_UNEXPLAINED_ENTRY_FIELD_NUMBER: _builtins.int
+    has_news: _builtins.bool
     """True if an import would record an entry or a correction, or advance the last imported day."""
-    starts_account: builtins.bool
+    starts_account: _builtins.bool
     """True if this would be the account's first import, which sets its opening balance."""
-    lacks_unexplained_entry: builtins.bool
+    lacks_unexplained_entry: _builtins.bool
     """True if one of the `missing` entries has not been dismissed, and no recorded correction covers its day."""
-    @property
-    def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+    @_builtins.property
+    def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """One transfer for each entry, in the same order."""
 
-    @property
-    def missing(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """Up to 1,000 entries that earlier statements had for the same dates, and that this statement lacks. Either a
         statement does not cover whole days, or one has been altered.
         """
 
-    @property
+    @_builtins.property
     def refusal(self) -> Global___StatementRefusal:
         """Set if an import would be refused. `transfers` then shows what a corrected import would do."""
 
-    @property
-    def skipped_days(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___StatementGap]:
+    @_builtins.property
+    def skipped_days(self) -> _containers.RepeatedCompositeFieldContainer[Global___StatementGap]:
         """The days before a part that no imported statement covers, if nothing shows whether the bank has a statement for
         them. They do not prevent the import.
         """
@@ -711,42 +747,45 @@ class PreviewStatementResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
-        missing: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+        transfers: _abc.Iterable[Global___BankTransfer] | None = ...,
+        missing: _abc.Iterable[Global___BankTransfer] | None = ...,
         refusal: Global___StatementRefusal | None = ...,
-        has_news: builtins.bool = ...,
-        starts_account: builtins.bool = ...,
-        skipped_days: collections.abc.Iterable[Global___StatementGap] | None = ...,
-        lacks_unexplained_entry: builtins.bool = ...,
+        has_news: _builtins.bool = ...,
+        starts_account: _builtins.bool = ...,
+        skipped_days: _abc.Iterable[Global___StatementGap] | None = ...,
+        lacks_unexplained_entry: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["refusal", b"refusal"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_news", b"has_news", "lacks_unexplained_entry", b"lacks_unexplained_entry", "missing", b"missing", "refusal", b"refusal", "skipped_days", b"skipped_days", "starts_account", b"starts_account", "transfers", b"transfers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_news", b"has_news", "lacks_unexplained_entry", b"lacks_unexplained_entry", "missing", b"missing", "refusal", b"refusal", "skipped_days", b"skipped_days", "starts_account", b"starts_account", "transfers", b"transfers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewStatementResponse: typing_extensions.TypeAlias = PreviewStatementResponse
+Global___PreviewStatementResponse: _TypeAlias = PreviewStatementResponse  # noqa: Y015
 
-@typing.final
-class ImportStatementRequest(google.protobuf.message.Message):
+@_typing.final
+class ImportStatementRequest(_message.Message):
     """The request message of `ImportStatement`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATEMENT_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    CORRECTION_FIELD_NUMBER: builtins.int
-    EARLIER_CASH_MINOR_FIELD_NUMBER: builtins.int
-    actor: builtins.str
+    STATEMENT_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    CORRECTION_FIELD_NUMBER: _builtins.int
+    EARLIER_CASH_MINOR_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
     """The user name of the person who imports the statement. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
-    earlier_cash_minor: builtins.int
+    earlier_cash_minor: _builtins.int
     """How much of the cash desks' cash was paid into the account before its first imported statement, in minor
     units. If set, it replaces the earlier answer.
     """
-    @property
+    @_builtins.property
     def statement(self) -> Global___BankStatement:
         """The statement, in which each matched entry has the account that `PreviewStatement` returned. Required."""
 
-    @property
+    @_builtins.property
     def correction(self) -> Global___StatementCorrection:
         """The correction, if `PreviewStatement` has returned a correctable refusal."""
 
@@ -755,54 +794,62 @@ class ImportStatementRequest(google.protobuf.message.Message):
         self,
         *,
         statement: Global___BankStatement | None = ...,
-        actor: builtins.str = ...,
+        actor: _builtins.str = ...,
         correction: Global___StatementCorrection | None = ...,
-        earlier_cash_minor: builtins.int | None = ...,
+        earlier_cash_minor: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor", "correction", b"correction", "earlier_cash_minor", b"earlier_cash_minor", "statement", b"statement"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor", "actor", b"actor", "correction", b"correction", "earlier_cash_minor", b"earlier_cash_minor", "statement", b"statement"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor"]) -> typing.Literal["earlier_cash_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor", "correction", b"correction", "earlier_cash_minor", b"earlier_cash_minor", "statement", b"statement"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor", "actor", b"actor", "correction", b"correction", "earlier_cash_minor", b"earlier_cash_minor", "statement", b"statement"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__earlier_cash_minor: _TypeAlias = _typing.Literal["earlier_cash_minor"]  # noqa: Y015
+    _WhichOneofArgType__earlier_cash_minor: _TypeAlias = _typing.Literal["_earlier_cash_minor", b"_earlier_cash_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__earlier_cash_minor) -> _WhichOneofReturnType__earlier_cash_minor | None: ...
 
-Global___ImportStatementRequest: typing_extensions.TypeAlias = ImportStatementRequest
+Global___ImportStatementRequest: _TypeAlias = ImportStatementRequest  # noqa: Y015
 
-@typing.final
-class ImportStatementResponse(google.protobuf.message.Message):
+@_typing.final
+class ImportStatementResponse(_message.Message):
     """The response message of `ImportStatement`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSFERS_FIELD_NUMBER: builtins.int
-    @property
-    def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """One transfer for each entry, in the same order."""
 
     def __init__(
         self,
         *,
-        transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+        transfers: _abc.Iterable[Global___BankTransfer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transfers", b"transfers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transfers", b"transfers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportStatementResponse: typing_extensions.TypeAlias = ImportStatementResponse
+Global___ImportStatementResponse: _TypeAlias = ImportStatementResponse  # noqa: Y015
 
-@typing.final
-class ListUnmatchedTransfersRequest(google.protobuf.message.Message):
+@_typing.final
+class ListUnmatchedTransfersRequest(_message.Message):
     """The request message of `ListUnmatchedTransfers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    IDS_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The greatest number of transfers to return. The default is 100, and the maximum is 1,000."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
-    id: builtins.str
+    id: _builtins.str
     """If set, only the transfer with this ID is returned, whatever its state is."""
-    @property
-    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If set, only the transfers with these IDs are returned, whatever their states are. There may be up to 1,000."""
 
     def _unary_response(self) -> ListUnmatchedTransfersResponse: ...
@@ -810,37 +857,41 @@ class ListUnmatchedTransfersRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        id: builtins.str = ...,
-        ids: collections.abc.Iterable[builtins.str] | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        id: _builtins.str = ...,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "ids", b"ids", "page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "ids", b"ids", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUnmatchedTransfersRequest: typing_extensions.TypeAlias = ListUnmatchedTransfersRequest
+Global___ListUnmatchedTransfersRequest: _TypeAlias = ListUnmatchedTransfersRequest  # noqa: Y015
 
-@typing.final
-class ListUnmatchedTransfersResponse(google.protobuf.message.Message):
+@_typing.final
+class ListUnmatchedTransfersResponse(_message.Message):
     """The response message of `ListUnmatchedTransfers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSFERS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    RECALLED_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    RECALLED_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+    @_builtins.property
+    def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """The transfers on this page."""
 
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RealAccount]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___RealAccount]:
         """The real account of each bank that has an IBAN."""
 
-    @property
-    def recalled(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+    @_builtins.property
+    def recalled(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """If the request's `id` is that of a reversal, the credit that it takes back. Unless that credit is known to be
         deposited, up to ten earlier credits of the same amount follow whose money is in a wallet, the likeliest first.
         """
@@ -848,41 +899,45 @@ class ListUnmatchedTransfersResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        transfers: collections.abc.Iterable[Global___BankTransfer] | None = ...,
-        next_page_token: builtins.str = ...,
-        accounts: collections.abc.Iterable[Global___RealAccount] | None = ...,
-        recalled: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+        transfers: _abc.Iterable[Global___BankTransfer] | None = ...,
+        next_page_token: _builtins.str = ...,
+        accounts: _abc.Iterable[Global___RealAccount] | None = ...,
+        recalled: _abc.Iterable[Global___BankTransfer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "recalled", b"recalled", "transfers", b"transfers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "next_page_token", b"next_page_token", "recalled", b"recalled", "transfers", b"transfers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListUnmatchedTransfersResponse: typing_extensions.TypeAlias = ListUnmatchedTransfersResponse
+Global___ListUnmatchedTransfersResponse: _TypeAlias = ListUnmatchedTransfersResponse  # noqa: Y015
 
-@typing.final
-class ResolveTransferRequest(google.protobuf.message.Message):
+@_typing.final
+class ResolveTransferRequest(_message.Message):
     """The request message of `ResolveTransfer`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    DESPITE_REVERSAL_FIELD_NUMBER: builtins.int
-    DISPOSITION_FIELD_NUMBER: builtins.int
-    KEEP_PAYOUTS_FIELD_NUMBER: builtins.int
-    TAKE_BACK_ACCOUNT_FIELD_NUMBER: builtins.int
-    TAKE_BACK_MINOR_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    DESPITE_REVERSAL_FIELD_NUMBER: _builtins.int
+    DISPOSITION_FIELD_NUMBER: _builtins.int
+    KEEP_PAYOUTS_FIELD_NUMBER: _builtins.int
+    TAKE_BACK_ACCOUNT_FIELD_NUMBER: _builtins.int
+    TAKE_BACK_MINOR_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the transfer. Required."""
-    account: builtins.str
+    account: _builtins.str
     """The account to credit, written `user@BANK`. If it is empty, the transfer is dismissed."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this decision: up to 140 characters on one line. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who resolves the transfer. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
-    despite_reversal: builtins.bool
+    despite_reversal: _builtins.bool
     """Must be true to credit a transfer whose state is `BANK_TRANSFER_STATE_REVERSED`. An assignment that was
     proposed before the reversal arrived is therefore refused.
     """
@@ -890,40 +945,44 @@ class ResolveTransferRequest(google.protobuf.message.Message):
     """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit.
     A debit can only be marked as a settlement or as another debit, and keeps its state.
     """
-    keep_payouts: builtins.bool
+    keep_payouts: _builtins.bool
     """True to dismiss a recall without taking anything back from its member's payouts."""
-    take_back_account: builtins.str
+    take_back_account: _builtins.str
     """With `take_back_minor`, the account of the leaver from whose owed payouts a recall is taken back, written
     `user@BANK`. Without these two fields, the gateway finds the account and the amount itself.
     """
-    take_back_minor: builtins.int
+    take_back_minor: _builtins.int
     """The amount to take back, in minor units. It can exceed neither the recall nor what the leaver is owed."""
     def _unary_response(self) -> ResolveTransferResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        account: builtins.str = ...,
-        reason: builtins.str = ...,
-        actor: builtins.str = ...,
-        despite_reversal: builtins.bool = ...,
+        id: _builtins.str = ...,
+        account: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        despite_reversal: _builtins.bool = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
-        keep_payouts: builtins.bool = ...,
-        take_back_account: builtins.str = ...,
-        take_back_minor: builtins.int = ...,
+        keep_payouts: _builtins.bool = ...,
+        take_back_account: _builtins.str = ...,
+        take_back_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "disposition", b"disposition", "id", b"id", "keep_payouts", b"keep_payouts", "reason", b"reason", "take_back_account", b"take_back_account", "take_back_minor", b"take_back_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "actor", b"actor", "despite_reversal", b"despite_reversal", "disposition", b"disposition", "id", b"id", "keep_payouts", b"keep_payouts", "reason", b"reason", "take_back_account", b"take_back_account", "take_back_minor", b"take_back_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveTransferRequest: typing_extensions.TypeAlias = ResolveTransferRequest
+Global___ResolveTransferRequest: _TypeAlias = ResolveTransferRequest  # noqa: Y015
 
-@typing.final
-class ResolveTransferResponse(google.protobuf.message.Message):
+@_typing.final
+class ResolveTransferResponse(_message.Message):
     """The response message of `ResolveTransfer`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSFER_FIELD_NUMBER: builtins.int
-    @property
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def transfer(self) -> Global___BankTransfer:
         """The transfer after the call. Check its `state`, because the bank may have declined the deposit."""
 
@@ -932,90 +991,105 @@ class ResolveTransferResponse(google.protobuf.message.Message):
         *,
         transfer: Global___BankTransfer | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["transfer", b"transfer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveTransferResponse: typing_extensions.TypeAlias = ResolveTransferResponse
+Global___ResolveTransferResponse: _TypeAlias = ResolveTransferResponse  # noqa: Y015
 
-@typing.final
-class ChosenTransfer(google.protobuf.message.Message):
+@_typing.final
+class ChosenTransfer(_message.Message):
     """One of the entries that `ResolveTransfers` resolves."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the transfer. Required."""
-    account: builtins.str
+    account: _builtins.str
     """The account to credit, which must be the transfer's `entry.account`. If it is empty, the entry is dismissed."""
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        account: builtins.str = ...,
+        id: _builtins.str = ...,
+        account: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "id", b"id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChosenTransfer: typing_extensions.TypeAlias = ChosenTransfer
+Global___ChosenTransfer: _TypeAlias = ChosenTransfer  # noqa: Y015
 
-@typing.final
-class ResolveTransfersRequest(google.protobuf.message.Message):
+@_typing.final
+class ResolveTransfersRequest(_message.Message):
     """The request message of `ResolveTransfers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSFERS_FIELD_NUMBER: builtins.int
-    DISPOSITION_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    KEEP_PAYOUTS_FIELD_NUMBER: builtins.int
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    DISPOSITION_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    KEEP_PAYOUTS_FIELD_NUMBER: _builtins.int
     disposition: Global___TransferDisposition.ValueType
     """For a dismissal, why the credits are not deposited. It is required if there is a credit in the cluster's currency
     that is no reversal, has not been reversed and concerns no payout, and it applies only to such credits.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this decision: up to 140 characters on one line. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who resolves the transfers. It is required with the operator's certificate. In a
     call with a session token, it is ignored and the token's user is recorded instead.
     """
-    keep_payouts: builtins.bool
+    keep_payouts: _builtins.bool
     """True to dismiss the recalls without taking anything back from their members' payouts."""
-    @property
-    def transfers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ChosenTransfer]:
+    @_builtins.property
+    def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChosenTransfer]:
         """From 1 to 10,000 different entries. Either all of them have an account, or none."""
 
     def _unary_response(self) -> ResolveTransfersResponse: ...
     def __init__(
         self,
         *,
-        transfers: collections.abc.Iterable[Global___ChosenTransfer] | None = ...,
+        transfers: _abc.Iterable[Global___ChosenTransfer] | None = ...,
         disposition: Global___TransferDisposition.ValueType = ...,
-        reason: builtins.str = ...,
-        actor: builtins.str = ...,
-        keep_payouts: builtins.bool = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        keep_payouts: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "disposition", b"disposition", "keep_payouts", b"keep_payouts", "reason", b"reason", "transfers", b"transfers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "disposition", b"disposition", "keep_payouts", b"keep_payouts", "reason", b"reason", "transfers", b"transfers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveTransfersRequest: typing_extensions.TypeAlias = ResolveTransfersRequest
+Global___ResolveTransfersRequest: _TypeAlias = ResolveTransfersRequest  # noqa: Y015
 
-@typing.final
-class ResolveTransfersResponse(google.protobuf.message.Message):
+@_typing.final
+class ResolveTransfersResponse(_message.Message):
     """The response message of `ResolveTransfers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DECLINED_FIELD_NUMBER: builtins.int
-    @property
-    def declined(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
+    DECLINED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def declined(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """The transfers whose deposits the bank has declined. They stay in the unmatched list."""
 
     def __init__(
         self,
         *,
-        declined: collections.abc.Iterable[Global___BankTransfer] | None = ...,
+        declined: _abc.Iterable[Global___BankTransfer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["declined", b"declined"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declined", b"declined"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveTransfersResponse: typing_extensions.TypeAlias = ResolveTransfersResponse
+Global___ResolveTransfersResponse: _TypeAlias = ResolveTransfersResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import bank_statement_pb2 as interbank_dot_v1_dot_bank__statement__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/bank_statement_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/bank_statement_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class BankStatementServiceStub(object):
+class BankStatementServiceStub:
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
     The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
@@ -66,7 +66,7 @@ class BankStatementServiceStub(object):
                 _registered_method=True)
 
 
-class BankStatementServiceServicer(object):
+class BankStatementServiceServicer:
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
     The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
@@ -177,7 +177,7 @@ def add_BankStatementServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class BankStatementService(object):
+class BankStatementService:
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
     The gateway records every booked entry, and an import must lead from the recorded balance to the statement's

@@ -3,109 +3,30 @@
 isort:skip_file
 The API with which operators credit the top-ups that members have sent to a bank's real account."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.bank_statement_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import bank_statement_pb2 as _bank_statement_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_BankStatementServicePreviewStatementType = typing_extensions.TypeVar(
-    '_BankStatementServicePreviewStatementType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.PreviewStatementRequest,
-        interbank.v1.bank_statement_pb2.PreviewStatementResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.PreviewStatementRequest,
-        interbank.v1.bank_statement_pb2.PreviewStatementResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.PreviewStatementRequest,
-        interbank.v1.bank_statement_pb2.PreviewStatementResponse,
-    ],
-)
 
-_BankStatementServiceImportStatementType = typing_extensions.TypeVar(
-    '_BankStatementServiceImportStatementType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ImportStatementRequest,
-        interbank.v1.bank_statement_pb2.ImportStatementResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ImportStatementRequest,
-        interbank.v1.bank_statement_pb2.ImportStatementResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ImportStatementRequest,
-        interbank.v1.bank_statement_pb2.ImportStatementResponse,
-    ],
-)
-
-_BankStatementServiceListUnmatchedTransfersType = typing_extensions.TypeVar(
-    '_BankStatementServiceListUnmatchedTransfersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse,
-    ],
-)
-
-_BankStatementServiceResolveTransferType = typing_extensions.TypeVar(
-    '_BankStatementServiceResolveTransferType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransferRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransferResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransferRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransferResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransferRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransferResponse,
-    ],
-)
-
-_BankStatementServiceResolveTransfersType = typing_extensions.TypeVar(
-    '_BankStatementServiceResolveTransfersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
-    ],
-)
-
-class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatementType, _BankStatementServiceImportStatementType, _BankStatementServiceListUnmatchedTransfersType, _BankStatementServiceResolveTransferType, _BankStatementServiceResolveTransfersType]):
+class BankStatementServiceStub:
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
     The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
@@ -113,63 +34,18 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
-    @typing.overload
-    def __init__(self: BankStatementServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.PreviewStatementRequest,
-            interbank.v1.bank_statement_pb2.PreviewStatementResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ImportStatementRequest,
-            interbank.v1.bank_statement_pb2.ImportStatementResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
-            interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ResolveTransferRequest,
-            interbank.v1.bank_statement_pb2.ResolveTransferResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
-            interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: BankStatementServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.PreviewStatementRequest,
-            interbank.v1.bank_statement_pb2.PreviewStatementResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ImportStatementRequest,
-            interbank.v1.bank_statement_pb2.ImportStatementResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
-            interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ResolveTransferRequest,
-            interbank.v1.bank_statement_pb2.ResolveTransferResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
-            interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    PreviewStatement: _BankStatementServicePreviewStatementType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> BankStatementServiceAsyncStub: ...
+    PreviewStatement: _grpc.UnaryUnaryMultiCallable[_bank_statement_pb2.PreviewStatementRequest, _bank_statement_pb2.PreviewStatementResponse]
     """Returns what has become of each entry of a statement, or what importing it would do. It changes nothing.
 
     Errors:
 
     - `INVALID_ARGUMENT`: a field is invalid, or no bank of the cluster has the statement's IBAN.
     """
-
-    ImportStatement: _BankStatementServiceImportStatementType
+    ImportStatement: _grpc.UnaryUnaryMultiCallable[_bank_statement_pb2.ImportStatementRequest, _bank_statement_pb2.ImportStatementResponse]
     """Records the new entries of a statement, and deposits the matched credits that name an account. It never credits
     a transfer that was declined, or that an earlier import has left to the staff.
 
@@ -180,11 +56,9 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
       statement is waiting for a second operator (see `ProposalService`).
     - `UNAVAILABLE`: some transfers are left because the bank is unavailable. Repeat the request.
     """
-
-    ListUnmatchedTransfers: _BankStatementServiceListUnmatchedTransfersType
+    ListUnmatchedTransfers: _grpc.UnaryUnaryMultiCallable[_bank_statement_pb2.ListUnmatchedTransfersRequest, _bank_statement_pb2.ListUnmatchedTransfersResponse]
     """Returns a page of the recorded transfers that are neither credited nor dismissed, oldest first."""
-
-    ResolveTransfer: _BankStatementServiceResolveTransferType
+    ResolveTransfer: _grpc.UnaryUnaryMultiCallable[_bank_statement_pb2.ResolveTransferRequest, _bank_statement_pb2.ResolveTransferResponse]
     """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
     Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
@@ -198,8 +72,7 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
       second operator (see `ProposalService`).
     - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
     """
-
-    ResolveTransfers: _BankStatementServiceResolveTransfersType
+    ResolveTransfers: _grpc.UnaryUnaryMultiCallable[_bank_statement_pb2.ResolveTransfersRequest, _bank_statement_pb2.ResolveTransfersResponse]
     """Credits several unmatched transfers to the accounts with which they are listed, or dismisses several entries.
     Every entry is checked before any of them changes.
 
@@ -212,30 +85,8 @@ class BankStatementServiceStub(typing.Generic[_BankStatementServicePreviewStatem
     - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
     """
 
-BankStatementServiceAsyncStub: typing_extensions.TypeAlias = BankStatementServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.PreviewStatementRequest,
-        interbank.v1.bank_statement_pb2.PreviewStatementResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ImportStatementRequest,
-        interbank.v1.bank_statement_pb2.ImportStatementResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
-        interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransferRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransferResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
-        interbank.v1.bank_statement_pb2.ResolveTransfersResponse,
-    ],
-]
-
-class BankStatementServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class BankStatementServiceAsyncStub(BankStatementServiceStub):
     """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
 
     The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
@@ -243,12 +94,68 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
     is not credited stays in the list of unmatched transfers until an operator resolves it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    PreviewStatement: _aio.UnaryUnaryMultiCallable[_bank_statement_pb2.PreviewStatementRequest, _bank_statement_pb2.PreviewStatementResponse]  # type: ignore[assignment]
+    """Returns what has become of each entry of a statement, or what importing it would do. It changes nothing.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid, or no bank of the cluster has the statement's IBAN.
+    """
+    ImportStatement: _aio.UnaryUnaryMultiCallable[_bank_statement_pb2.ImportStatementRequest, _bank_statement_pb2.ImportStatementResponse]  # type: ignore[assignment]
+    """Records the new entries of a statement, and deposits the matched credits that name an account. It never credits
+    a transfer that was declined, or that an earlier import has left to the staff.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: as for `PreviewStatement`, or an entry names an account that its reference does not.
+    - `FAILED_PRECONDITION`: `PreviewStatement` returns a `refusal` for the same statement and correction, or the
+      statement is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: some transfers are left because the bank is unavailable. Repeat the request.
+    """
+    ListUnmatchedTransfers: _aio.UnaryUnaryMultiCallable[_bank_statement_pb2.ListUnmatchedTransfersRequest, _bank_statement_pb2.ListUnmatchedTransfersResponse]  # type: ignore[assignment]
+    """Returns a page of the recorded transfers that are neither credited nor dismissed, oldest first."""
+    ResolveTransfer: _aio.UnaryUnaryMultiCallable[_bank_statement_pb2.ResolveTransferRequest, _bank_statement_pb2.ResolveTransferResponse]  # type: ignore[assignment]
+    """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
+
+    Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
+    It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+
+    Errors:
+
+    - `NOT_FOUND`: no such transfer is recorded.
+    - `INVALID_ARGUMENT`: a field is invalid, or the account is not at the bank that received the transfer.
+    - `FAILED_PRECONDITION`: the transfer was already resolved in another way, or the request is waiting for a
+      second operator (see `ProposalService`).
+    - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
+    """
+    ResolveTransfers: _aio.UnaryUnaryMultiCallable[_bank_statement_pb2.ResolveTransfersRequest, _bank_statement_pb2.ResolveTransfersResponse]  # type: ignore[assignment]
+    """Credits several unmatched transfers to the accounts with which they are listed, or dismisses several entries.
+    Every entry is checked before any of them changes.
+
+    Errors:
+
+    - `NOT_FOUND`: one of the transfers is not recorded.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: an entry was already resolved in another way or needs `ResolveTransfer`, as a possible
+      duplicate does, or the request is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
+    """
+
+class BankStatementServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Turns the transfers on the statement of a real bank account into deposits. The gateway serves it.
+
+    The gateway records every booked entry, and an import must lead from the recorded balance to the statement's
+    closing balance. A transfer is therefore credited at most once, however the statements overlap. A transfer that
+    is not credited stays in the list of unmatched transfers until an operator resolves it.
+    """
+
+    @_abc_1.abstractmethod
     def PreviewStatement(
         self,
-        request: interbank.v1.bank_statement_pb2.PreviewStatementRequest,
+        request: _bank_statement_pb2.PreviewStatementRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_statement_pb2.PreviewStatementResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.PreviewStatementResponse]]:
+    ) -> _typing.Union[_bank_statement_pb2.PreviewStatementResponse, _abc.Awaitable[_bank_statement_pb2.PreviewStatementResponse]]:
         """Returns what has become of each entry of a statement, or what importing it would do. It changes nothing.
 
         Errors:
@@ -256,12 +163,12 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a field is invalid, or no bank of the cluster has the statement's IBAN.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ImportStatement(
         self,
-        request: interbank.v1.bank_statement_pb2.ImportStatementRequest,
+        request: _bank_statement_pb2.ImportStatementRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_statement_pb2.ImportStatementResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ImportStatementResponse]]:
+    ) -> _typing.Union[_bank_statement_pb2.ImportStatementResponse, _abc.Awaitable[_bank_statement_pb2.ImportStatementResponse]]:
         """Records the new entries of a statement, and deposits the matched credits that name an account. It never credits
         a transfer that was declined, or that an earlier import has left to the staff.
 
@@ -273,20 +180,20 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: some transfers are left because the bank is unavailable. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListUnmatchedTransfers(
         self,
-        request: interbank.v1.bank_statement_pb2.ListUnmatchedTransfersRequest,
+        request: _bank_statement_pb2.ListUnmatchedTransfersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ListUnmatchedTransfersResponse]]:
+    ) -> _typing.Union[_bank_statement_pb2.ListUnmatchedTransfersResponse, _abc.Awaitable[_bank_statement_pb2.ListUnmatchedTransfersResponse]]:
         """Returns a page of the recorded transfers that are neither credited nor dismissed, oldest first."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResolveTransfer(
         self,
-        request: interbank.v1.bank_statement_pb2.ResolveTransferRequest,
+        request: _bank_statement_pb2.ResolveTransferRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_statement_pb2.ResolveTransferResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ResolveTransferResponse]]:
+    ) -> _typing.Union[_bank_statement_pb2.ResolveTransferResponse, _abc.Awaitable[_bank_statement_pb2.ResolveTransferResponse]]:
         """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
         Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
@@ -301,12 +208,12 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResolveTransfers(
         self,
-        request: interbank.v1.bank_statement_pb2.ResolveTransfersRequest,
+        request: _bank_statement_pb2.ResolveTransfersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.bank_statement_pb2.ResolveTransfersResponse, collections.abc.Awaitable[interbank.v1.bank_statement_pb2.ResolveTransfersResponse]]:
+    ) -> _typing.Union[_bank_statement_pb2.ResolveTransfersResponse, _abc.Awaitable[_bank_statement_pb2.ResolveTransfersResponse]]:
         """Credits several unmatched transfers to the accounts with which they are listed, or dismisses several entries.
         Every entry is checked before any of them changes.
 
@@ -319,4 +226,4 @@ class BankStatementServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable. Repeat the request.
         """
 
-def add_BankStatementServiceServicer_to_server(servicer: BankStatementServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_BankStatementServiceServicer_to_server(servicer: BankStatementServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

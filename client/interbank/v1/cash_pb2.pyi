@@ -3,179 +3,193 @@
 isort:skip_file
 The API for the cash in the cashiers' drawers."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class Drawer(google.protobuf.message.Message):
+@_typing.final
+class Drawer(_message.Message):
     """The cash that belongs to one account of a cashier. All amounts are in minor units."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    FLOAT_MINOR_FIELD_NUMBER: builtins.int
-    BALANCE_MINOR_FIELD_NUMBER: builtins.int
-    CASH_MINOR_FIELD_NUMBER: builtins.int
-    LAST_HAND_IN_FIELD_NUMBER: builtins.int
-    IS_RESIZABLE_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    FLOAT_MINOR_FIELD_NUMBER: _builtins.int
+    BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    CASH_MINOR_FIELD_NUMBER: _builtins.int
+    LAST_HAND_IN_FIELD_NUMBER: _builtins.int
+    IS_RESIZABLE_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account, written `user@BANK`."""
-    name: builtins.str
+    name: _builtins.str
     """The cashier's name as a merchant."""
-    currency: builtins.str
+    currency: _builtins.str
     """The ISO 4217 code of the currency."""
-    float_minor: builtins.int
+    float_minor: _builtins.int
     """The size of the float (see `Merchant.float_minor`)."""
-    balance_minor: builtins.int
+    balance_minor: _builtins.int
     """The balance of the account."""
-    cash_minor: builtins.int
+    cash_minor: _builtins.int
     """The cash in the drawer, which is `float_minor` minus `balance_minor`. It is negative if the cashier has paid
     out more cash than she has taken.
     """
-    is_resizable: builtins.bool
+    is_resizable: _builtins.bool
     """True if the size can be changed, which applies to the cashier's first account."""
-    @property
+    @_builtins.property
     def last_hand_in(self) -> Global___HandIn:
         """The newest hand-in, if there is one. Any deposit or withdrawal counts, unless it has provided or resized the float."""
 
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        name: builtins.str = ...,
-        currency: builtins.str = ...,
-        float_minor: builtins.int = ...,
-        balance_minor: builtins.int = ...,
-        cash_minor: builtins.int = ...,
+        account: _builtins.str = ...,
+        name: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        float_minor: _builtins.int = ...,
+        balance_minor: _builtins.int = ...,
+        cash_minor: _builtins.int = ...,
         last_hand_in: Global___HandIn | None = ...,
-        is_resizable: builtins.bool = ...,
+        is_resizable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["last_hand_in", b"last_hand_in"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "balance_minor", b"balance_minor", "cash_minor", b"cash_minor", "currency", b"currency", "float_minor", b"float_minor", "is_resizable", b"is_resizable", "last_hand_in", b"last_hand_in", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_hand_in", b"last_hand_in"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "balance_minor", b"balance_minor", "cash_minor", b"cash_minor", "currency", b"currency", "float_minor", b"float_minor", "is_resizable", b"is_resizable", "last_hand_in", b"last_hand_in", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Drawer: typing_extensions.TypeAlias = Drawer
+Global___Drawer: _TypeAlias = Drawer  # noqa: Y015
 
-@typing.final
-class HandIn(google.protobuf.message.Message):
+@_typing.final
+class HandIn(_message.Message):
     """Cash that a cashier has handed in."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    RECORDED_AT_FIELD_NUMBER: builtins.int
-    WRITE_OFF_MINOR_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    RECORDED_AT_FIELD_NUMBER: _builtins.int
+    WRITE_OFF_MINOR_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
     """The ID of the deposit or the withdrawal of the cash, or of the write-off if no cash was handed in."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount, in minor units. It is negative if the office has given cash to the cashier."""
-    write_off_minor: builtins.int
+    write_off_minor: _builtins.int
     """The difference that was written off, in minor units. It is positive for missing cash."""
-    @property
-    def recorded_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def recorded_at(self) -> _timestamp_pb2.Timestamp:
         """When the hand-in was recorded."""
 
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        recorded_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        write_off_minor: builtins.int = ...,
+        transaction_id: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        recorded_at: _timestamp_pb2.Timestamp | None = ...,
+        write_off_minor: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recorded_at", b"recorded_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id", "write_off_minor", b"write_off_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recorded_at", b"recorded_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id", "write_off_minor", b"write_off_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandIn: typing_extensions.TypeAlias = HandIn
+Global___HandIn: _TypeAlias = HandIn  # noqa: Y015
 
-@typing.final
-class ListDrawersRequest(google.protobuf.message.Message):
+@_typing.final
+class ListDrawersRequest(_message.Message):
     """The request message of `ListDrawers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """If set, only this user's drawers are returned. It is ignored if the caller is a customer."""
     def _unary_response(self) -> ListDrawersResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListDrawersRequest: typing_extensions.TypeAlias = ListDrawersRequest
+Global___ListDrawersRequest: _TypeAlias = ListDrawersRequest  # noqa: Y015
 
-@typing.final
-class ListDrawersResponse(google.protobuf.message.Message):
+@_typing.final
+class ListDrawersResponse(_message.Message):
     """The response message of `ListDrawers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRAWERS_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    @property
-    def drawers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Drawer]:
+    DRAWERS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def drawers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Drawer]:
         """The drawers, ordered by user."""
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks whose drawers are missing, because the banks are unavailable."""
 
     def __init__(
         self,
         *,
-        drawers: collections.abc.Iterable[Global___Drawer] | None = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        drawers: _abc.Iterable[Global___Drawer] | None = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["drawers", b"drawers", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["drawers", b"drawers", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListDrawersResponse: typing_extensions.TypeAlias = ListDrawersResponse
+Global___ListDrawersResponse: _TypeAlias = ListDrawersResponse  # noqa: Y015
 
-@typing.final
-class HandInCashRequest(google.protobuf.message.Message):
+@_typing.final
+class HandInCashRequest(_message.Message):
     """The request message of `HandInCash`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    PREVIOUS_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    WRITE_OFF_MINOR_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    PREVIOUS_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    WRITE_OFF_MINOR_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The cashier's account, written `user@BANK`. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The cash that the office has counted, in minor units, or a negative amount if the office gives cash to the
     cashier. It may be 0 only with a write-off. Otherwise, any difference from `Drawer.cash_minor` stays in the drawer.
     """
-    previous_id: builtins.str
+    previous_id: _builtins.str
     """The `transaction_id` of `Drawer.last_hand_in` when the cash was counted, or empty if there was none."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who records the hand-in. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The text of the deposit, which the cashier sees: up to 140 characters on one line. Required."""
-    write_off_minor: builtins.int
+    write_off_minor: _builtins.int
     """The difference to write off, in minor units, or 0 for none. It must be `Drawer.cash_minor` minus `amount_minor`,
     so it is positive for missing cash. Top-ups that follow a proposal or an interruption stay in the drawer.
     """
@@ -183,31 +197,35 @@ class HandInCashRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        previous_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        write_off_minor: builtins.int = ...,
+        account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        previous_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        write_off_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "previous_id", b"previous_id", "reason", b"reason", "write_off_minor", b"write_off_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "previous_id", b"previous_id", "reason", b"reason", "write_off_minor", b"write_off_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandInCashRequest: typing_extensions.TypeAlias = HandInCashRequest
+Global___HandInCashRequest: _TypeAlias = HandInCashRequest  # noqa: Y015
 
-@typing.final
-class HandInCashResponse(google.protobuf.message.Message):
+@_typing.final
+class HandInCashResponse(_message.Message):
     """The response message of `HandInCash`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    WRITE_OFF_FIELD_NUMBER: builtins.int
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    WRITE_OFF_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The deposit or the withdrawal of the cash, which is committed or declined. It is absent if `amount_minor` is 0."""
 
-    @property
-    def write_off(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def write_off(self) -> _payment_pb2.Payment:
         """The deposit or the withdrawal of the write-off, which is committed or declined. It is absent if none was
         requested, or if `payment` is declined.
         """
@@ -215,222 +233,251 @@ class HandInCashResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        write_off: interbank.v1.payment_pb2.Payment | None = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        write_off: _payment_pb2.Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment", "write_off", b"write_off"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "write_off", b"write_off"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "write_off", b"write_off"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "write_off", b"write_off"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HandInCashResponse: typing_extensions.TypeAlias = HandInCashResponse
+Global___HandInCashResponse: _TypeAlias = HandInCashResponse  # noqa: Y015
 
-@typing.final
-class ResizeFloatRequest(google.protobuf.message.Message):
+@_typing.final
+class ResizeFloatRequest(_message.Message):
     """The request message of `ResizeFloat`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    PREVIOUS_MINOR_FIELD_NUMBER: builtins.int
-    FLOAT_MINOR_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    PREVIOUS_MINOR_FIELD_NUMBER: _builtins.int
+    FLOAT_MINOR_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the change: a UUID in lower case with hyphens. Required. Send the same value with every
     retry, and a new value to try again after a decline. The transaction's own payment ID is derived from it.
     """
-    account: builtins.str
+    account: _builtins.str
     """The cashier's account, written `user@BANK`. Required."""
-    previous_minor: builtins.int
+    previous_minor: _builtins.int
     """The present size of the float, in minor units."""
-    float_minor: builtins.int
+    float_minor: _builtins.int
     """The new size, in minor units. It must be greater than 0, and differ from `previous_minor`."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the change, which the cashier sees: up to 140 characters on one line. Required."""
     def _unary_response(self) -> ResizeFloatResponse: ...
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        account: builtins.str = ...,
-        previous_minor: builtins.int = ...,
-        float_minor: builtins.int = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        account: _builtins.str = ...,
+        previous_minor: _builtins.int = ...,
+        float_minor: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "float_minor", b"float_minor", "payment_id", b"payment_id", "previous_minor", b"previous_minor", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "actor", b"actor", "float_minor", b"float_minor", "payment_id", b"payment_id", "previous_minor", b"previous_minor", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResizeFloatRequest: typing_extensions.TypeAlias = ResizeFloatRequest
+Global___ResizeFloatRequest: _TypeAlias = ResizeFloatRequest  # noqa: Y015
 
-@typing.final
-class ResizeFloatResponse(google.protobuf.message.Message):
+@_typing.final
+class ResizeFloatResponse(_message.Message):
     """The response message of `ResizeFloat`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The deposit or the withdrawal of the difference. If it is declined, the size is unchanged."""
 
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
+        payment: _payment_pb2.Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResizeFloatResponse: typing_extensions.TypeAlias = ResizeFloatResponse
+Global___ResizeFloatResponse: _TypeAlias = ResizeFloatResponse  # noqa: Y015
 
-@typing.final
-class RescuedTransaction(google.protobuf.message.Message):
+@_typing.final
+class RescuedTransaction(_message.Message):
     """A deposit or a withdrawal that a recovery has rescued from a bank's ledger."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    RECORDED_AT_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    MARKED_BY_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    RECORDED_AT_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    MARKED_BY_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
     """The ID of the transaction."""
-    account: builtins.str
+    account: _builtins.str
     """The account, written `user@BANK`."""
-    name: builtins.str
+    name: _builtins.str
     """The merchant name or the display name of the account's owner, if there is one."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount, in minor units. It is negative for a withdrawal."""
-    currency: builtins.str
+    currency: _builtins.str
     """The ISO 4217 code of the currency."""
-    is_cash: builtins.bool
+    is_cash: _builtins.bool
     """True if staff have marked it as paid in cash."""
-    marked_by: builtins.str
+    marked_by: _builtins.str
     """The person who has last set or removed the mark, if anybody has."""
-    @property
-    def recorded_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def recorded_at(self) -> _timestamp_pb2.Timestamp:
         """When the bank posted the transaction."""
 
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        account: builtins.str = ...,
-        name: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        recorded_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        is_cash: builtins.bool = ...,
-        marked_by: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        account: _builtins.str = ...,
+        name: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        recorded_at: _timestamp_pb2.Timestamp | None = ...,
+        is_cash: _builtins.bool = ...,
+        marked_by: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recorded_at", b"recorded_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "currency", b"currency", "is_cash", b"is_cash", "marked_by", b"marked_by", "name", b"name", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recorded_at", b"recorded_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "currency", b"currency", "is_cash", b"is_cash", "marked_by", b"marked_by", "name", b"name", "recorded_at", b"recorded_at", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RescuedTransaction: typing_extensions.TypeAlias = RescuedTransaction
+Global___RescuedTransaction: _TypeAlias = RescuedTransaction  # noqa: Y015
 
-@typing.final
-class ListRescuedRequest(google.protobuf.message.Message):
+@_typing.final
+class ListRescuedRequest(_message.Message):
     """The request message of `ListRescued`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_token: builtins.str
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     def _unary_response(self) -> ListRescuedResponse: ...
     def _paged_response(self) -> ListRescuedResponse: ...
     def __init__(
         self,
         *,
-        page_token: builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListRescuedRequest: typing_extensions.TypeAlias = ListRescuedRequest
+Global___ListRescuedRequest: _TypeAlias = ListRescuedRequest  # noqa: Y015
 
-@typing.final
-class ListRescuedResponse(google.protobuf.message.Message):
+@_typing.final
+class ListRescuedResponse(_message.Message):
     """The response message of `ListRescued`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RescuedTransaction]:
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedTransaction]:
         """Up to 200 transactions. A page may be short, or even empty, without being the last."""
 
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[Global___RescuedTransaction] | None = ...,
-        next_page_token: builtins.str = ...,
+        transactions: _abc.Iterable[Global___RescuedTransaction] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListRescuedResponse: typing_extensions.TypeAlias = ListRescuedResponse
+Global___ListRescuedResponse: _TypeAlias = ListRescuedResponse  # noqa: Y015
 
-@typing.final
-class MarkCashRequest(google.protobuf.message.Message):
+@_typing.final
+class MarkCashRequest(_message.Message):
     """The request message of `MarkCash`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_IDS_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    is_cash: builtins.bool
+    TRANSACTION_IDS_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    is_cash: _builtins.bool
     """True to mark them as paid in cash, and false to remove that mark."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the change, for the audit log: up to 140 characters on one line. Required."""
-    @property
-    def transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def transaction_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of 1 to 200 rescued transactions."""
 
     def _unary_response(self) -> MarkCashResponse: ...
     def __init__(
         self,
         *,
-        transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        is_cash: builtins.bool = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        transaction_ids: _abc.Iterable[_builtins.str] | None = ...,
+        is_cash: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "is_cash", b"is_cash", "reason", b"reason", "transaction_ids", b"transaction_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "is_cash", b"is_cash", "reason", b"reason", "transaction_ids", b"transaction_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MarkCashRequest: typing_extensions.TypeAlias = MarkCashRequest
+Global___MarkCashRequest: _TypeAlias = MarkCashRequest  # noqa: Y015
 
-@typing.final
-class MarkCashResponse(google.protobuf.message.Message):
+@_typing.final
+class MarkCashResponse(_message.Message):
     """The response message of `MarkCash`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RescuedTransaction]:
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RescuedTransaction]:
         """The transactions, with their present marks."""
 
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[Global___RescuedTransaction] | None = ...,
+        transactions: _abc.Iterable[Global___RescuedTransaction] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MarkCashResponse: typing_extensions.TypeAlias = MarkCashResponse
+Global___MarkCashResponse: _TypeAlias = MarkCashResponse  # noqa: Y015

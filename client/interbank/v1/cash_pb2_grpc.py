@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import cash_pb2 as interbank_dot_v1_dot_cash__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/cash_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/cash_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CashServiceStub(object):
+class CashServiceStub:
     """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
 
     A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that
@@ -65,7 +65,7 @@ class CashServiceStub(object):
                 _registered_method=True)
 
 
-class CashServiceServicer(object):
+class CashServiceServicer:
     """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
 
     A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that
@@ -179,7 +179,7 @@ def add_CashServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CashService(object):
+class CashService:
     """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
 
     A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that

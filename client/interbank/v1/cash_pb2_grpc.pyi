@@ -3,172 +3,48 @@
 isort:skip_file
 The API for the cash in the cashiers' drawers."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.cash_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import cash_pb2 as _cash_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_CashServiceListDrawersType = typing_extensions.TypeVar(
-    '_CashServiceListDrawersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListDrawersRequest,
-        interbank.v1.cash_pb2.ListDrawersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListDrawersRequest,
-        interbank.v1.cash_pb2.ListDrawersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListDrawersRequest,
-        interbank.v1.cash_pb2.ListDrawersResponse,
-    ],
-)
 
-_CashServiceHandInCashType = typing_extensions.TypeVar(
-    '_CashServiceHandInCashType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.HandInCashRequest,
-        interbank.v1.cash_pb2.HandInCashResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.HandInCashRequest,
-        interbank.v1.cash_pb2.HandInCashResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.HandInCashRequest,
-        interbank.v1.cash_pb2.HandInCashResponse,
-    ],
-)
-
-_CashServiceResizeFloatType = typing_extensions.TypeVar(
-    '_CashServiceResizeFloatType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ResizeFloatRequest,
-        interbank.v1.cash_pb2.ResizeFloatResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ResizeFloatRequest,
-        interbank.v1.cash_pb2.ResizeFloatResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ResizeFloatRequest,
-        interbank.v1.cash_pb2.ResizeFloatResponse,
-    ],
-)
-
-_CashServiceListRescuedType = typing_extensions.TypeVar(
-    '_CashServiceListRescuedType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListRescuedRequest,
-        interbank.v1.cash_pb2.ListRescuedResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListRescuedRequest,
-        interbank.v1.cash_pb2.ListRescuedResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListRescuedRequest,
-        interbank.v1.cash_pb2.ListRescuedResponse,
-    ],
-)
-
-_CashServiceMarkCashType = typing_extensions.TypeVar(
-    '_CashServiceMarkCashType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.MarkCashRequest,
-        interbank.v1.cash_pb2.MarkCashResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.MarkCashRequest,
-        interbank.v1.cash_pb2.MarkCashResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.MarkCashRequest,
-        interbank.v1.cash_pb2.MarkCashResponse,
-    ],
-)
-
-class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHandInCashType, _CashServiceResizeFloatType, _CashServiceListRescuedType, _CashServiceMarkCashType]):
+class CashServiceStub:
     """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
 
     A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that
     balance. A hand-in is the deposit that restores the balance, or a withdrawal if the office gives her cash.
     """
 
-    @typing.overload
-    def __init__(self: CashServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.ListDrawersRequest,
-            interbank.v1.cash_pb2.ListDrawersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.HandInCashRequest,
-            interbank.v1.cash_pb2.HandInCashResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.ResizeFloatRequest,
-            interbank.v1.cash_pb2.ResizeFloatResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.ListRescuedRequest,
-            interbank.v1.cash_pb2.ListRescuedResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.MarkCashRequest,
-            interbank.v1.cash_pb2.MarkCashResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: CashServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.ListDrawersRequest,
-            interbank.v1.cash_pb2.ListDrawersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.HandInCashRequest,
-            interbank.v1.cash_pb2.HandInCashResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.ResizeFloatRequest,
-            interbank.v1.cash_pb2.ResizeFloatResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.ListRescuedRequest,
-            interbank.v1.cash_pb2.ListRescuedResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.cash_pb2.MarkCashRequest,
-            interbank.v1.cash_pb2.MarkCashResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListDrawers: _CashServiceListDrawersType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> CashServiceAsyncStub: ...
+    ListDrawers: _grpc.UnaryUnaryMultiCallable[_cash_pb2.ListDrawersRequest, _cash_pb2.ListDrawersResponse]
     """Returns the drawer of each cashier's account that is not closed. A customer sees only her own.
 
     Errors:
 
     - `INVALID_ARGUMENT`: `user` is not a user name.
     """
-
-    HandInCash: _CashServiceHandInCashType
+    HandInCash: _grpc.UnaryUnaryMultiCallable[_cash_pb2.HandInCashRequest, _cash_pb2.HandInCashResponse]
     """Records the cash that a cashier has handed in. Only one hand-in can follow each `previous_id`, so a retry
     moves no more money, and the same cash cannot be recorded twice. The counted cash is recorded first, and any
     write-off afterwards. If the call is interrupted between the two, a retry makes the write-off.
@@ -181,8 +57,7 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
       not the drawer's difference, or the hand-in is waiting for a second operator (see `ProposalService`).
     - `UNAVAILABLE`, `ABORTED`: the bank is unavailable, or only the cash was recorded. Retry with the same request.
     """
-
-    ResizeFloat: _CashServiceResizeFloatType
+    ResizeFloat: _grpc.UnaryUnaryMultiCallable[_cash_pb2.ResizeFloatRequest, _cash_pb2.ResizeFloatResponse]
     """Changes the size of a float, and deposits or withdraws the difference, so that the drawer stays as it is. To
     correct the size without moving money, set `Merchant.float_minor` instead.
 
@@ -194,8 +69,7 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
       change is waiting for a second operator (see `ProposalService`).
     - `UNAVAILABLE`, `ABORTED`: the money may have moved without the size. Retry with the same request.
     """
-
-    ListRescued: _CashServiceListRescuedType
+    ListRescued: _grpc.UnaryUnaryMultiCallable[_cash_pb2.ListRescuedRequest, _cash_pb2.ListRescuedResponse]
     """Returns a page of the deposits and withdrawals that a recovery has rescued from a bank's ledger, newest first.
     A ledger does not record whether they were paid in cash. The list omits those of cashiers, those of payouts, and
     those that credit a recorded bank transfer.
@@ -204,8 +78,7 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
 
     - `INVALID_ARGUMENT`: `page_token` is invalid.
     """
-
-    MarkCash: _CashServiceMarkCashType
+    MarkCash: _grpc.UnaryUnaryMultiCallable[_cash_pb2.MarkCashRequest, _cash_pb2.MarkCashResponse]
     """Marks rescued deposits and withdrawals as paid in cash, or removes that mark. No money moves. The
     reconciliation counts a mark from the time of its transaction.
 
@@ -216,42 +89,80 @@ class CashServiceStub(typing.Generic[_CashServiceListDrawersType, _CashServiceHa
     - `FAILED_PRECONDITION`: the change is waiting for a second operator (see `ProposalService`).
     """
 
-CashServiceAsyncStub: typing_extensions.TypeAlias = CashServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListDrawersRequest,
-        interbank.v1.cash_pb2.ListDrawersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.HandInCashRequest,
-        interbank.v1.cash_pb2.HandInCashResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ResizeFloatRequest,
-        interbank.v1.cash_pb2.ResizeFloatResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.ListRescuedRequest,
-        interbank.v1.cash_pb2.ListRescuedResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.cash_pb2.MarkCashRequest,
-        interbank.v1.cash_pb2.MarkCashResponse,
-    ],
-]
-
-class CashServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class CashServiceAsyncStub(CashServiceStub):
     """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
 
     A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that
     balance. A hand-in is the deposit that restores the balance, or a withdrawal if the office gives her cash.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListDrawers: _aio.UnaryUnaryMultiCallable[_cash_pb2.ListDrawersRequest, _cash_pb2.ListDrawersResponse]  # type: ignore[assignment]
+    """Returns the drawer of each cashier's account that is not closed. A customer sees only her own.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: `user` is not a user name.
+    """
+    HandInCash: _aio.UnaryUnaryMultiCallable[_cash_pb2.HandInCashRequest, _cash_pb2.HandInCashResponse]  # type: ignore[assignment]
+    """Records the cash that a cashier has handed in. Only one hand-in can follow each `previous_id`, so a retry
+    moves no more money, and the same cash cannot be recorded twice. The counted cash is recorded first, and any
+    write-off afterwards. If the call is interrupted between the two, a retry makes the write-off.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: the account is not a cashier's, or is closed.
+    - `FAILED_PRECONDITION`: another hand-in has followed `previous_id`, the cashier has no float, the write-off is
+      not the drawer's difference, or the hand-in is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`, `ABORTED`: the bank is unavailable, or only the cash was recorded. Retry with the same request.
+    """
+    ResizeFloat: _aio.UnaryUnaryMultiCallable[_cash_pb2.ResizeFloatRequest, _cash_pb2.ResizeFloatResponse]  # type: ignore[assignment]
+    """Changes the size of a float, and deposits or withdraws the difference, so that the drawer stays as it is. To
+    correct the size without moving money, set `Merchant.float_minor` instead.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: the account is not a cashier's, or is closed.
+    - `FAILED_PRECONDITION`: the size is no longer `previous_minor`, the account is not the cashier's first, or the
+      change is waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`, `ABORTED`: the money may have moved without the size. Retry with the same request.
+    """
+    ListRescued: _aio.UnaryUnaryMultiCallable[_cash_pb2.ListRescuedRequest, _cash_pb2.ListRescuedResponse]  # type: ignore[assignment]
+    """Returns a page of the deposits and withdrawals that a recovery has rescued from a bank's ledger, newest first.
+    A ledger does not record whether they were paid in cash. The list omits those of cashiers, those of payouts, and
+    those that credit a recorded bank transfer.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: `page_token` is invalid.
+    """
+    MarkCash: _aio.UnaryUnaryMultiCallable[_cash_pb2.MarkCashRequest, _cash_pb2.MarkCashResponse]  # type: ignore[assignment]
+    """Marks rescued deposits and withdrawals as paid in cash, or removes that mark. No money moves. The
+    reconciliation counts a mark from the time of its transaction.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `NOT_FOUND`: `ListRescued` does not list one of the transactions, so none was marked.
+    - `FAILED_PRECONDITION`: the change is waiting for a second operator (see `ProposalService`).
+    """
+
+class CashServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Shows the cashiers' drawers, and records the cash that they hand in. The gateway serves it.
+
+    A cashier tops up members from her balance, so the cash in her drawer is the size of her float minus that
+    balance. A hand-in is the deposit that restores the balance, or a withdrawal if the office gives her cash.
+    """
+
+    @_abc_1.abstractmethod
     def ListDrawers(
         self,
-        request: interbank.v1.cash_pb2.ListDrawersRequest,
+        request: _cash_pb2.ListDrawersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.cash_pb2.ListDrawersResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.ListDrawersResponse]]:
+    ) -> _typing.Union[_cash_pb2.ListDrawersResponse, _abc.Awaitable[_cash_pb2.ListDrawersResponse]]:
         """Returns the drawer of each cashier's account that is not closed. A customer sees only her own.
 
         Errors:
@@ -259,12 +170,12 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: `user` is not a user name.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def HandInCash(
         self,
-        request: interbank.v1.cash_pb2.HandInCashRequest,
+        request: _cash_pb2.HandInCashRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.cash_pb2.HandInCashResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.HandInCashResponse]]:
+    ) -> _typing.Union[_cash_pb2.HandInCashResponse, _abc.Awaitable[_cash_pb2.HandInCashResponse]]:
         """Records the cash that a cashier has handed in. Only one hand-in can follow each `previous_id`, so a retry
         moves no more money, and the same cash cannot be recorded twice. The counted cash is recorded first, and any
         write-off afterwards. If the call is interrupted between the two, a retry makes the write-off.
@@ -278,12 +189,12 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`, `ABORTED`: the bank is unavailable, or only the cash was recorded. Retry with the same request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResizeFloat(
         self,
-        request: interbank.v1.cash_pb2.ResizeFloatRequest,
+        request: _cash_pb2.ResizeFloatRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.cash_pb2.ResizeFloatResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.ResizeFloatResponse]]:
+    ) -> _typing.Union[_cash_pb2.ResizeFloatResponse, _abc.Awaitable[_cash_pb2.ResizeFloatResponse]]:
         """Changes the size of a float, and deposits or withdraws the difference, so that the drawer stays as it is. To
         correct the size without moving money, set `Merchant.float_minor` instead.
 
@@ -296,12 +207,12 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`, `ABORTED`: the money may have moved without the size. Retry with the same request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListRescued(
         self,
-        request: interbank.v1.cash_pb2.ListRescuedRequest,
+        request: _cash_pb2.ListRescuedRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.cash_pb2.ListRescuedResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.ListRescuedResponse]]:
+    ) -> _typing.Union[_cash_pb2.ListRescuedResponse, _abc.Awaitable[_cash_pb2.ListRescuedResponse]]:
         """Returns a page of the deposits and withdrawals that a recovery has rescued from a bank's ledger, newest first.
         A ledger does not record whether they were paid in cash. The list omits those of cashiers, those of payouts, and
         those that credit a recorded bank transfer.
@@ -311,12 +222,12 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: `page_token` is invalid.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def MarkCash(
         self,
-        request: interbank.v1.cash_pb2.MarkCashRequest,
+        request: _cash_pb2.MarkCashRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.cash_pb2.MarkCashResponse, collections.abc.Awaitable[interbank.v1.cash_pb2.MarkCashResponse]]:
+    ) -> _typing.Union[_cash_pb2.MarkCashResponse, _abc.Awaitable[_cash_pb2.MarkCashResponse]]:
         """Marks rescued deposits and withdrawals as paid in cash, or removes that mark. No money moves. The
         reconciliation counts a mark from the time of its transaction.
 
@@ -327,4 +238,4 @@ class CashServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the change is waiting for a second operator (see `ProposalService`).
         """
 
-def add_CashServiceServicer_to_server(servicer: CashServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_CashServiceServicer_to_server(servicer: CashServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

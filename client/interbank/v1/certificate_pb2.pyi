@@ -3,74 +3,83 @@
 isort:skip_file
 The API for renewing a process's TLS certificate and for distributing the signed certificate revocation list."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class Proof(google.protobuf.message.Message):
+@_typing.final
+class Proof(_message.Message):
     """A signature that proves that the holder of a certificate made a statement. It is used where no TLS handshake
     provides that proof.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CERTIFICATE_FIELD_NUMBER: builtins.int
-    SIGNED_AT_FIELD_NUMBER: builtins.int
-    SIGNATURE_FIELD_NUMBER: builtins.int
-    certificate: builtins.bytes
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    SIGNED_AT_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    certificate: _builtins.bytes
     """The signer's certificate, in PEM format."""
-    signed_at: builtins.int
+    signed_at: _builtins.int
     """The time at which the statement was signed, as Unix time in seconds."""
-    signature: builtins.bytes
+    signature: _builtins.bytes
     """The signature over the statement and `signed_at`, made with the certificate's private key."""
     def __init__(
         self,
         *,
-        certificate: builtins.bytes = ...,
-        signed_at: builtins.int = ...,
-        signature: builtins.bytes = ...,
+        certificate: _builtins.bytes = ...,
+        signed_at: _builtins.int = ...,
+        signature: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "signature", b"signature", "signed_at", b"signed_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "signature", b"signature", "signed_at", b"signed_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Proof: typing_extensions.TypeAlias = Proof
+Global___Proof: _TypeAlias = Proof  # noqa: Y015
 
-@typing.final
-class GetCertificateRequest(google.protobuf.message.Message):
+@_typing.final
+class GetCertificateRequest(_message.Message):
     """The request message of `GetCertificate`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetCertificateResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCertificateRequest: typing_extensions.TypeAlias = GetCertificateRequest
+Global___GetCertificateRequest: _TypeAlias = GetCertificateRequest  # noqa: Y015
 
-@typing.final
-class GetCertificateResponse(google.protobuf.message.Message):
+@_typing.final
+class GetCertificateResponse(_message.Message):
     """The response message of `GetCertificate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CERTIFICATE_FIELD_NUMBER: builtins.int
-    REVOCATION_LISTS_FIELD_NUMBER: builtins.int
-    certificate: builtins.bytes
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    REVOCATION_LISTS_FIELD_NUMBER: _builtins.int
+    certificate: _builtins.bytes
     """The certificate that the process is using, in PEM format."""
-    @property
-    def revocation_lists(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def revocation_lists(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The revocation lists that the process enforces, in PEM format, newest first. An older list is kept for as long
         as it contains a revocation that no newer list contains.
         """
@@ -78,68 +87,86 @@ class GetCertificateResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        certificate: builtins.bytes = ...,
-        revocation_lists: collections.abc.Iterable[builtins.bytes] | None = ...,
+        certificate: _builtins.bytes = ...,
+        revocation_lists: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "revocation_lists", b"revocation_lists"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "revocation_lists", b"revocation_lists"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCertificateResponse: typing_extensions.TypeAlias = GetCertificateResponse
+Global___GetCertificateResponse: _TypeAlias = GetCertificateResponse  # noqa: Y015
 
-@typing.final
-class UpdateRevocationsRequest(google.protobuf.message.Message):
+@_typing.final
+class UpdateRevocationsRequest(_message.Message):
     """The request message of `UpdateRevocations`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REVOCATION_LIST_FIELD_NUMBER: builtins.int
-    revocation_list: builtins.bytes
+    REVOCATION_LIST_FIELD_NUMBER: _builtins.int
+    revocation_list: _builtins.bytes
     """The new revocation list: an X.509 CRL with a CRL number, in PEM format. Required."""
     def _unary_response(self) -> UpdateRevocationsResponse: ...
     def __init__(
         self,
         *,
-        revocation_list: builtins.bytes = ...,
+        revocation_list: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["revocation_list", b"revocation_list"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revocation_list", b"revocation_list"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UpdateRevocationsRequest: typing_extensions.TypeAlias = UpdateRevocationsRequest
+Global___UpdateRevocationsRequest: _TypeAlias = UpdateRevocationsRequest  # noqa: Y015
 
-@typing.final
-class UpdateRevocationsResponse(google.protobuf.message.Message):
+@_typing.final
+class UpdateRevocationsResponse(_message.Message):
     """The response message of `UpdateRevocations`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UpdateRevocationsResponse: typing_extensions.TypeAlias = UpdateRevocationsResponse
+Global___UpdateRevocationsResponse: _TypeAlias = UpdateRevocationsResponse  # noqa: Y015
 
-@typing.final
-class CreateSigningRequestRequest(google.protobuf.message.Message):
+@_typing.final
+class CreateSigningRequestRequest(_message.Message):
     """The request message of `CreateSigningRequest`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> CreateSigningRequestResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateSigningRequestRequest: typing_extensions.TypeAlias = CreateSigningRequestRequest
+Global___CreateSigningRequestRequest: _TypeAlias = CreateSigningRequestRequest  # noqa: Y015
 
-@typing.final
-class CreateSigningRequestResponse(google.protobuf.message.Message):
+@_typing.final
+class CreateSigningRequestResponse(_message.Message):
     """The response message of `CreateSigningRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SIGNING_REQUEST_FIELD_NUMBER: builtins.int
-    PROOF_FIELD_NUMBER: builtins.int
-    signing_request: builtins.bytes
+    SIGNING_REQUEST_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
+    signing_request: _builtins.bytes
     """The PKCS #10 certificate signing request for the new key, in PEM format."""
-    @property
+    @_builtins.property
     def proof(self) -> Global___Proof:
         """A signature over the signing request, made with the key that the process is currently using. It proves that
         the request comes from this process.
@@ -148,41 +175,53 @@ class CreateSigningRequestResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        signing_request: builtins.bytes = ...,
+        signing_request: _builtins.bytes = ...,
         proof: Global___Proof | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["proof", b"proof"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["proof", b"proof", "signing_request", b"signing_request"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proof", b"proof"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["proof", b"proof", "signing_request", b"signing_request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateSigningRequestResponse: typing_extensions.TypeAlias = CreateSigningRequestResponse
+Global___CreateSigningRequestResponse: _TypeAlias = CreateSigningRequestResponse  # noqa: Y015
 
-@typing.final
-class InstallCertificateRequest(google.protobuf.message.Message):
+@_typing.final
+class InstallCertificateRequest(_message.Message):
     """The request message of `InstallCertificate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CERTIFICATE_FIELD_NUMBER: builtins.int
-    certificate: builtins.bytes
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    certificate: _builtins.bytes
     """The new certificate, in PEM format. Required."""
     def _unary_response(self) -> InstallCertificateResponse: ...
     def __init__(
         self,
         *,
-        certificate: builtins.bytes = ...,
+        certificate: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InstallCertificateRequest: typing_extensions.TypeAlias = InstallCertificateRequest
+Global___InstallCertificateRequest: _TypeAlias = InstallCertificateRequest  # noqa: Y015
 
-@typing.final
-class InstallCertificateResponse(google.protobuf.message.Message):
+@_typing.final
+class InstallCertificateResponse(_message.Message):
     """The response message of `InstallCertificate`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InstallCertificateResponse: typing_extensions.TypeAlias = InstallCertificateResponse
+Global___InstallCertificateResponse: _TypeAlias = InstallCertificateResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import certificate_pb2 as interbank_dot_v1_dot_certificate__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/certificate_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/certificate_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CertificateServiceStub(object):
+class CertificateServiceStub:
     """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
     never forwards them to its leader.
 
@@ -61,7 +61,7 @@ class CertificateServiceStub(object):
                 _registered_method=True)
 
 
-class CertificateServiceServicer(object):
+class CertificateServiceServicer:
     """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
     never forwards them to its leader.
 
@@ -139,7 +139,7 @@ def add_CertificateServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CertificateService(object):
+class CertificateService:
     """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
     never forwards them to its leader.
 

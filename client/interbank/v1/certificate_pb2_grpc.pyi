@@ -3,93 +3,30 @@
 isort:skip_file
 The API for renewing a process's TLS certificate and for distributing the signed certificate revocation list."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.certificate_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import certificate_pb2 as _certificate_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_CertificateServiceGetCertificateType = typing_extensions.TypeVar(
-    '_CertificateServiceGetCertificateType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.GetCertificateRequest,
-        interbank.v1.certificate_pb2.GetCertificateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.GetCertificateRequest,
-        interbank.v1.certificate_pb2.GetCertificateResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.GetCertificateRequest,
-        interbank.v1.certificate_pb2.GetCertificateResponse,
-    ],
-)
 
-_CertificateServiceUpdateRevocationsType = typing_extensions.TypeVar(
-    '_CertificateServiceUpdateRevocationsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.UpdateRevocationsRequest,
-        interbank.v1.certificate_pb2.UpdateRevocationsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.UpdateRevocationsRequest,
-        interbank.v1.certificate_pb2.UpdateRevocationsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.UpdateRevocationsRequest,
-        interbank.v1.certificate_pb2.UpdateRevocationsResponse,
-    ],
-)
-
-_CertificateServiceCreateSigningRequestType = typing_extensions.TypeVar(
-    '_CertificateServiceCreateSigningRequestType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.CreateSigningRequestRequest,
-        interbank.v1.certificate_pb2.CreateSigningRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.CreateSigningRequestRequest,
-        interbank.v1.certificate_pb2.CreateSigningRequestResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.CreateSigningRequestRequest,
-        interbank.v1.certificate_pb2.CreateSigningRequestResponse,
-    ],
-)
-
-_CertificateServiceInstallCertificateType = typing_extensions.TypeVar(
-    '_CertificateServiceInstallCertificateType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.InstallCertificateRequest,
-        interbank.v1.certificate_pb2.InstallCertificateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.InstallCertificateRequest,
-        interbank.v1.certificate_pb2.InstallCertificateResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.InstallCertificateRequest,
-        interbank.v1.certificate_pb2.InstallCertificateResponse,
-    ],
-)
-
-class CertificateServiceStub(typing.Generic[_CertificateServiceGetCertificateType, _CertificateServiceUpdateRevocationsType, _CertificateServiceCreateSigningRequestType, _CertificateServiceInstallCertificateType]):
+class CertificateServiceStub:
     """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
     never forwards them to its leader.
 
@@ -97,50 +34,13 @@ class CertificateServiceStub(typing.Generic[_CertificateServiceGetCertificateTyp
     from a caller with the operator's certificate.
     """
 
-    @typing.overload
-    def __init__(self: CertificateServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.GetCertificateRequest,
-            interbank.v1.certificate_pb2.GetCertificateResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.UpdateRevocationsRequest,
-            interbank.v1.certificate_pb2.UpdateRevocationsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.CreateSigningRequestRequest,
-            interbank.v1.certificate_pb2.CreateSigningRequestResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.InstallCertificateRequest,
-            interbank.v1.certificate_pb2.InstallCertificateResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: CertificateServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.GetCertificateRequest,
-            interbank.v1.certificate_pb2.GetCertificateResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.UpdateRevocationsRequest,
-            interbank.v1.certificate_pb2.UpdateRevocationsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.CreateSigningRequestRequest,
-            interbank.v1.certificate_pb2.CreateSigningRequestResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.certificate_pb2.InstallCertificateRequest,
-            interbank.v1.certificate_pb2.InstallCertificateResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetCertificate: _CertificateServiceGetCertificateType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> CertificateServiceAsyncStub: ...
+    GetCertificate: _grpc.UnaryUnaryMultiCallable[_certificate_pb2.GetCertificateRequest, _certificate_pb2.GetCertificateResponse]
     """Returns the certificate that the process is using, and the signed revocation lists that it enforces."""
-
-    UpdateRevocations: _CertificateServiceUpdateRevocationsType
+    UpdateRevocations: _grpc.UnaryUnaryMultiCallable[_certificate_pb2.UpdateRevocationsRequest, _certificate_pb2.UpdateRevocationsResponse]
     """Stores a revocation list, and starts enforcing it before the call returns.
 
     Errors:
@@ -148,41 +48,21 @@ class CertificateServiceStub(typing.Generic[_CertificateServiceGetCertificateTyp
     - `INVALID_ARGUMENT`: the list is not signed by a trusted certificate authority.
     - `FAILED_PRECONDITION`: the process already has a newer list.
     """
-
-    CreateSigningRequest: _CertificateServiceCreateSigningRequestType
+    CreateSigningRequest: _grpc.UnaryUnaryMultiCallable[_certificate_pb2.CreateSigningRequestRequest, _certificate_pb2.CreateSigningRequestResponse]
     """Generates a new private key, and returns a certificate signing request for it. The key never leaves the
     process's host. Each call discards the key that the previous call generated.
 
     The call fails with `FAILED_PRECONDITION` if the process's certificate has been revoked.
     """
-
-    InstallCertificate: _CertificateServiceInstallCertificateType
+    InstallCertificate: _grpc.UnaryUnaryMultiCallable[_certificate_pb2.InstallCertificateRequest, _certificate_pb2.InstallCertificateResponse]
     """Stores a new certificate, which the process presents from then on.
 
     The call fails with `INVALID_ARGUMENT` unless the certificate was issued by a trusted certificate authority,
     for the process's identity, and for the key in its most recent signing request.
     """
 
-CertificateServiceAsyncStub: typing_extensions.TypeAlias = CertificateServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.GetCertificateRequest,
-        interbank.v1.certificate_pb2.GetCertificateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.UpdateRevocationsRequest,
-        interbank.v1.certificate_pb2.UpdateRevocationsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.CreateSigningRequestRequest,
-        interbank.v1.certificate_pb2.CreateSigningRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.certificate_pb2.InstallCertificateRequest,
-        interbank.v1.certificate_pb2.InstallCertificateResponse,
-    ],
-]
-
-class CertificateServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class CertificateServiceAsyncStub(CertificateServiceStub):
     """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
     never forwards them to its leader.
 
@@ -190,20 +70,52 @@ class CertificateServiceServicer(metaclass=abc.ABCMeta):
     from a caller with the operator's certificate.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetCertificate: _aio.UnaryUnaryMultiCallable[_certificate_pb2.GetCertificateRequest, _certificate_pb2.GetCertificateResponse]  # type: ignore[assignment]
+    """Returns the certificate that the process is using, and the signed revocation lists that it enforces."""
+    UpdateRevocations: _aio.UnaryUnaryMultiCallable[_certificate_pb2.UpdateRevocationsRequest, _certificate_pb2.UpdateRevocationsResponse]  # type: ignore[assignment]
+    """Stores a revocation list, and starts enforcing it before the call returns.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the list is not signed by a trusted certificate authority.
+    - `FAILED_PRECONDITION`: the process already has a newer list.
+    """
+    CreateSigningRequest: _aio.UnaryUnaryMultiCallable[_certificate_pb2.CreateSigningRequestRequest, _certificate_pb2.CreateSigningRequestResponse]  # type: ignore[assignment]
+    """Generates a new private key, and returns a certificate signing request for it. The key never leaves the
+    process's host. Each call discards the key that the previous call generated.
+
+    The call fails with `FAILED_PRECONDITION` if the process's certificate has been revoked.
+    """
+    InstallCertificate: _aio.UnaryUnaryMultiCallable[_certificate_pb2.InstallCertificateRequest, _certificate_pb2.InstallCertificateResponse]  # type: ignore[assignment]
+    """Stores a new certificate, which the process presents from then on.
+
+    The call fails with `INVALID_ARGUMENT` unless the certificate was issued by a trusted certificate authority,
+    for the process's identity, and for the key in its most recent signing request.
+    """
+
+class CertificateServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Manages the certificate and the revocation lists of one process. Every replica handles these calls itself, and
+    never forwards them to its leader.
+
+    The HTTP API and the web console accept the same messages over HTTP at `POST /certificates/METHOD`, but only
+    from a caller with the operator's certificate.
+    """
+
+    @_abc_1.abstractmethod
     def GetCertificate(
         self,
-        request: interbank.v1.certificate_pb2.GetCertificateRequest,
+        request: _certificate_pb2.GetCertificateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.certificate_pb2.GetCertificateResponse, collections.abc.Awaitable[interbank.v1.certificate_pb2.GetCertificateResponse]]:
+    ) -> _typing.Union[_certificate_pb2.GetCertificateResponse, _abc.Awaitable[_certificate_pb2.GetCertificateResponse]]:
         """Returns the certificate that the process is using, and the signed revocation lists that it enforces."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def UpdateRevocations(
         self,
-        request: interbank.v1.certificate_pb2.UpdateRevocationsRequest,
+        request: _certificate_pb2.UpdateRevocationsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.certificate_pb2.UpdateRevocationsResponse, collections.abc.Awaitable[interbank.v1.certificate_pb2.UpdateRevocationsResponse]]:
+    ) -> _typing.Union[_certificate_pb2.UpdateRevocationsResponse, _abc.Awaitable[_certificate_pb2.UpdateRevocationsResponse]]:
         """Stores a revocation list, and starts enforcing it before the call returns.
 
         Errors:
@@ -212,28 +124,28 @@ class CertificateServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the process already has a newer list.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CreateSigningRequest(
         self,
-        request: interbank.v1.certificate_pb2.CreateSigningRequestRequest,
+        request: _certificate_pb2.CreateSigningRequestRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.certificate_pb2.CreateSigningRequestResponse, collections.abc.Awaitable[interbank.v1.certificate_pb2.CreateSigningRequestResponse]]:
+    ) -> _typing.Union[_certificate_pb2.CreateSigningRequestResponse, _abc.Awaitable[_certificate_pb2.CreateSigningRequestResponse]]:
         """Generates a new private key, and returns a certificate signing request for it. The key never leaves the
         process's host. Each call discards the key that the previous call generated.
 
         The call fails with `FAILED_PRECONDITION` if the process's certificate has been revoked.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def InstallCertificate(
         self,
-        request: interbank.v1.certificate_pb2.InstallCertificateRequest,
+        request: _certificate_pb2.InstallCertificateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.certificate_pb2.InstallCertificateResponse, collections.abc.Awaitable[interbank.v1.certificate_pb2.InstallCertificateResponse]]:
+    ) -> _typing.Union[_certificate_pb2.InstallCertificateResponse, _abc.Awaitable[_certificate_pb2.InstallCertificateResponse]]:
         """Stores a new certificate, which the process presents from then on.
 
         The call fails with `INVALID_ARGUMENT` unless the certificate was issued by a trusted certificate authority,
         for the process's identity, and for the key in its most recent signing request.
         """
 
-def add_CertificateServiceServicer_to_server(servicer: CertificateServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_CertificateServiceServicer_to_server(servicer: CertificateServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -15,31 +15,31 @@ to charge the payer's account later, within the limits that the payer approved. 
 can revoke it.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _PaymentRequestStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PaymentRequestStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PaymentRequestStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PaymentRequestStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PaymentRequestStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYMENT_REQUEST_STATUS_UNSPECIFIED: _PaymentRequestStatus.ValueType  # 0
     PAYMENT_REQUEST_STATUS_OPEN: _PaymentRequestStatus.ValueType  # 1
     """The request is waiting for a payer to approve it."""
@@ -68,14 +68,14 @@ PAYMENT_REQUEST_STATUS_CANCELLED: PaymentRequestStatus.ValueType  # 3
 """The merchant or an operator cancelled the request before it was paid."""
 PAYMENT_REQUEST_STATUS_EXPIRED: PaymentRequestStatus.ValueType  # 4
 """The request reached its expiry time before it was paid."""
-Global___PaymentRequestStatus: typing_extensions.TypeAlias = PaymentRequestStatus
+Global___PaymentRequestStatus: _TypeAlias = PaymentRequestStatus  # noqa: Y015
 
 class _PaymentState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PaymentStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PaymentState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PaymentStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PaymentState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYMENT_STATE_UNSPECIFIED: _PaymentState.ValueType  # 0
     """There is no payment, because the request has not been paid or asked only for a mandate."""
     PAYMENT_STATE_AUTHORIZED: _PaymentState.ValueType  # 1
@@ -108,14 +108,14 @@ PAYMENT_STATE_VOIDED: PaymentState.ValueType  # 5
 """The authorization was voided, and the reserved amount was released. No money has moved."""
 PAYMENT_STATE_EXPIRED: PaymentState.ValueType  # 6
 """The authorization expired, and the reserved amount was released. No money has moved."""
-Global___PaymentState: typing_extensions.TypeAlias = PaymentState
+Global___PaymentState: _TypeAlias = PaymentState  # noqa: Y015
 
 class _Period:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PeriodEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Period.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PeriodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Period.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PERIOD_UNSPECIFIED: _Period.ValueType  # 0
     PERIOD_DAY: _Period.ValueType  # 1
     """A calendar day."""
@@ -164,14 +164,14 @@ PERIOD_ANCHORED_QUARTER: Period.ValueType  # 8
 """Three months. The periods are counted from the day of `MandateTerms.starts_at`."""
 PERIOD_ANCHORED_YEAR: Period.ValueType  # 9
 """One year. The periods are counted from the day of `MandateTerms.starts_at`."""
-Global___Period: typing_extensions.TypeAlias = Period
+Global___Period: _TypeAlias = Period  # noqa: Y015
 
 class _MandateStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MandateStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MandateStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MandateStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MandateStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MANDATE_STATUS_UNSPECIFIED: _MandateStatus.ValueType  # 0
     MANDATE_STATUS_ACTIVE: _MandateStatus.ValueType  # 1
     """The merchant can charge the payer within the mandate's limits."""
@@ -190,44 +190,44 @@ MANDATE_STATUS_REVOKED: MandateStatus.ValueType  # 2
 """The payer, the merchant or an operator revoked the mandate. It can no longer be charged."""
 MANDATE_STATUS_EXPIRED: MandateStatus.ValueType  # 3
 """The time in the mandate's `ends_at` has passed. It can no longer be charged."""
-Global___MandateStatus: typing_extensions.TypeAlias = MandateStatus
+Global___MandateStatus: _TypeAlias = MandateStatus  # noqa: Y015
 
-@typing.final
-class MandateTerms(google.protobuf.message.Message):
+@_typing.final
+class MandateTerms(_message.Message):
     """The limits within which a mandate allows a merchant to charge a payer. A first payment that is made when the
     mandate is granted is not a charge, and does not count towards these limits.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PER_CHARGE_MINOR_FIELD_NUMBER: builtins.int
-    PER_PERIOD_MINOR_FIELD_NUMBER: builtins.int
-    PERIOD_FIELD_NUMBER: builtins.int
-    ENDS_AT_FIELD_NUMBER: builtins.int
-    TIME_ZONE_FIELD_NUMBER: builtins.int
-    STARTS_AT_FIELD_NUMBER: builtins.int
-    per_charge_minor: builtins.int
+    PER_CHARGE_MINOR_FIELD_NUMBER: _builtins.int
+    PER_PERIOD_MINOR_FIELD_NUMBER: _builtins.int
+    PERIOD_FIELD_NUMBER: _builtins.int
+    ENDS_AT_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    STARTS_AT_FIELD_NUMBER: _builtins.int
+    per_charge_minor: _builtins.int
     """The maximum amount of a single charge, in minor units (paise for INR). It must be greater than 0, and must not
     exceed `per_period_minor`.
     """
-    per_period_minor: builtins.int
+    per_period_minor: _builtins.int
     """The maximum total of the charges that the gateway accepts in one period, in minor units. Required. A refunded
     charge still counts towards this limit.
     """
     period: Global___Period.ValueType
     """The period to which `per_period_minor` applies. Required."""
-    time_zone: builtins.str
+    time_zone: _builtins.str
     """The IANA time zone in which the periods are calculated, such as `Asia/Kolkata`. Leave it empty in requests:
     the gateway sets it to the cluster's time zone.
     """
-    @property
-    def ends_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def ends_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the mandate expires and can no longer be charged. If it is not set, the mandate lasts until
         it is revoked.
         """
 
-    @property
-    def starts_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def starts_at(self) -> _timestamp_pb2.Timestamp:
         """For a mandate with an anchored period, the time at which the payer approved the mandate. The gateway sets it,
         so omit it in requests. It is not set in a payment request, or for a calendar period.
         """
@@ -235,113 +235,120 @@ class MandateTerms(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        per_charge_minor: builtins.int = ...,
-        per_period_minor: builtins.int = ...,
+        per_charge_minor: _builtins.int = ...,
+        per_period_minor: _builtins.int = ...,
         period: Global___Period.ValueType = ...,
-        ends_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        time_zone: builtins.str = ...,
-        starts_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        ends_at: _timestamp_pb2.Timestamp | None = ...,
+        time_zone: _builtins.str = ...,
+        starts_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ends_at", b"ends_at", "starts_at", b"starts_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ends_at", b"ends_at", "per_charge_minor", b"per_charge_minor", "per_period_minor", b"per_period_minor", "period", b"period", "starts_at", b"starts_at", "time_zone", b"time_zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ends_at", b"ends_at", "starts_at", b"starts_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends_at", b"ends_at", "per_charge_minor", b"per_charge_minor", "per_period_minor", b"per_period_minor", "period", b"period", "starts_at", b"starts_at", "time_zone", b"time_zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___MandateTerms: typing_extensions.TypeAlias = MandateTerms
+Global___MandateTerms: _TypeAlias = MandateTerms  # noqa: Y015
 
-@typing.final
-class PaymentRequest(google.protobuf.message.Message):
+@_typing.final
+class PaymentRequest(_message.Message):
     """A payment request, with all the details that its merchant can see."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    URL_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    IS_MANUAL_CAPTURE_FIELD_NUMBER: builtins.int
-    RETURN_URL_FIELD_NUMBER: builtins.int
-    PAYER_FIELD_NUMBER: builtins.int
-    MANDATE_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    ENDED_AT_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYMENT_TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYMENT_STATE_FIELD_NUMBER: builtins.int
-    AUTHORIZED_MINOR_FIELD_NUMBER: builtins.int
-    CAPTURED_MINOR_FIELD_NUMBER: builtins.int
-    REFUNDED_MINOR_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    IS_MANUAL_CAPTURE_FIELD_NUMBER: _builtins.int
+    RETURN_URL_FIELD_NUMBER: _builtins.int
+    PAYER_FIELD_NUMBER: _builtins.int
+    MANDATE_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    ENDED_AT_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYMENT_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYMENT_STATE_FIELD_NUMBER: _builtins.int
+    AUTHORIZED_MINOR_FIELD_NUMBER: _builtins.int
+    CAPTURED_MINOR_FIELD_NUMBER: _builtins.int
+    REFUNDED_MINOR_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
     """The public ID of the payment request itself, which begins with `txn_` and is unique in the cluster. The ID of
     the payment is in `payment_transaction_id`.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """The idempotency key that the merchant chose for the request, as a UUID."""
     status: Global___PaymentRequestStatus.ValueType
     """Whether the request is open, paid, cancelled or expired."""
-    url: builtins.str
+    url: _builtins.str
     """The link to give to the payer. Anyone who has the link can view the request, and can pay it unless `payer` is
     set. If the cluster has no web console, the link is only a path.
     """
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The merchant's account that receives the money, written `user@BANK`."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The requested amount, in minor units (paise for INR). It is 0 if the request asks only for a mandate."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amounts, as an ISO 4217 code such as `INR`."""
-    description: builtins.str
+    description: _builtins.str
     """The merchant's description of the purchase, which the payer sees."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """The merchant's reference, which becomes the end-to-end ID of the payment. It is empty if the merchant did not
     set one.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the merchant derived `request_id`, if that text was sent with the request."""
-    is_manual_capture: builtins.bool
+    is_manual_capture: _builtins.bool
     """True if approving the request only reserves the amount, which the merchant must then capture or void."""
-    return_url: builtins.str
+    return_url: _builtins.str
     """The URL on the merchant's site to which the payer is sent afterwards. It is empty if the merchant did not set
     one.
     """
-    payer: builtins.str
+    payer: _builtins.str
     """The name of the only user who may approve the request. If it is empty, any customer who has the link may
     approve it.
     """
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The account from which the request was approved, written `user@BANK`. It is empty until the request is paid."""
-    payment_transaction_id: builtins.str
+    payment_transaction_id: _builtins.str
     """The transaction ID of the payment or authorization that paid the request. It is empty until the request is
     paid, and for a request without an amount.
     """
-    mandate_id: builtins.str
+    mandate_id: _builtins.str
     """The ID of the mandate that the payer granted. It is empty until the request is paid, and for a request that
     does not ask for a mandate.
     """
-    payment_id: builtins.str
+    payment_id: _builtins.str
     """The idempotency key that the payer chose for the payment. Other transactions can have the same payment ID, so
     use `payment_transaction_id` instead.
     """
@@ -349,346 +356,363 @@ class PaymentRequest(google.protobuf.message.Message):
     """The current state of the payment. Use it to see whether the payment has been captured, voided or refunded,
     because `status` remains `PAYMENT_REQUEST_STATUS_PAID` in all of those cases.
     """
-    authorized_minor: builtins.int
+    authorized_minor: _builtins.int
     """The amount that the payer approved, in minor units. It is 0 until the request is paid."""
-    captured_minor: builtins.int
+    captured_minor: _builtins.int
     """The part of the approved amount that the merchant has received, in minor units. With automatic capture, it
     equals `authorized_minor`.
     """
-    refunded_minor: builtins.int
+    refunded_minor: _builtins.int
     """The part of the captured amount that the merchant has refunded, in minor units."""
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The key-value pairs that the merchant attached to the request. The payer never sees them."""
 
-    @property
+    @_builtins.property
     def mandate(self) -> Global___MandateTerms:
         """The terms of the mandate that the request asks for. It is not set if the request asks only for a payment."""
 
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the request was created."""
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the request expires if it is still open."""
 
-    @property
-    def ended_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def ended_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the request was paid, was cancelled or expired. It is not set while the request is open."""
 
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        request_id: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        request_id: _builtins.str = ...,
         status: Global___PaymentRequestStatus.ValueType = ...,
-        url: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        description: builtins.str = ...,
-        end_to_end_id: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
-        is_manual_capture: builtins.bool = ...,
-        return_url: builtins.str = ...,
-        payer: builtins.str = ...,
+        url: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        description: _builtins.str = ...,
+        end_to_end_id: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        is_manual_capture: _builtins.bool = ...,
+        return_url: _builtins.str = ...,
+        payer: _builtins.str = ...,
         mandate: Global___MandateTerms | None = ...,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        ended_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        payer_account: builtins.str = ...,
-        payment_transaction_id: builtins.str = ...,
-        mandate_id: builtins.str = ...,
-        payment_id: builtins.str = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        ended_at: _timestamp_pb2.Timestamp | None = ...,
+        payer_account: _builtins.str = ...,
+        payment_transaction_id: _builtins.str = ...,
+        mandate_id: _builtins.str = ...,
+        payment_id: _builtins.str = ...,
         payment_state: Global___PaymentState.ValueType = ...,
-        authorized_minor: builtins.int = ...,
-        captured_minor: builtins.int = ...,
-        refunded_minor: builtins.int = ...,
+        authorized_minor: _builtins.int = ...,
+        captured_minor: _builtins.int = ...,
+        refunded_minor: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "ended_at", b"ended_at", "expires_at", b"expires_at", "mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorized_minor", b"authorized_minor", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "description", b"description", "end_to_end_id", b"end_to_end_id", "ended_at", b"ended_at", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "mandate_id", b"mandate_id", "metadata", b"metadata", "payee_account", b"payee_account", "payer", b"payer", "payer_account", b"payer_account", "payment_id", b"payment_id", "payment_state", b"payment_state", "payment_transaction_id", b"payment_transaction_id", "refunded_minor", b"refunded_minor", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "transaction_id", b"transaction_id", "url", b"url"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "ended_at", b"ended_at", "expires_at", b"expires_at", "mandate", b"mandate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "authorized_minor", b"authorized_minor", "captured_minor", b"captured_minor", "created_at", b"created_at", "currency", b"currency", "description", b"description", "end_to_end_id", b"end_to_end_id", "ended_at", b"ended_at", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "mandate_id", b"mandate_id", "metadata", b"metadata", "payee_account", b"payee_account", "payer", b"payer", "payer_account", b"payer_account", "payment_id", b"payment_id", "payment_state", b"payment_state", "payment_transaction_id", b"payment_transaction_id", "refunded_minor", b"refunded_minor", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "transaction_id", b"transaction_id", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PaymentRequest: typing_extensions.TypeAlias = PaymentRequest
+Global___PaymentRequest: _TypeAlias = PaymentRequest  # noqa: Y015
 
-@typing.final
-class Checkout(google.protobuf.message.Message):
+@_typing.final
+class Checkout(_message.Message):
     """The details of a payment request that anyone who has its link can see."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    IS_MANUAL_CAPTURE_FIELD_NUMBER: builtins.int
-    MANDATE_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    RETURN_URL_FIELD_NUMBER: builtins.int
-    URL_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    IS_MANUAL_CAPTURE_FIELD_NUMBER: _builtins.int
+    MANDATE_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    RETURN_URL_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
     """The ID that the merchant chose for the request, as a UUID."""
     status: Global___PaymentRequestStatus.ValueType
     """Whether the request is open, paid, cancelled or expired. The request is reported as expired as soon as its
     expiry time has passed, even if an approval is still in flight.
     """
-    merchant_name: builtins.str
+    merchant_name: _builtins.str
     """The display name under which an operator registered the merchant."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The merchant's account that receives the money, written `user@BANK`."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The requested amount, in minor units (paise for INR). It is 0 if the request asks only for a mandate."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amounts, as an ISO 4217 code such as `INR`."""
-    description: builtins.str
+    description: _builtins.str
     """The description of the purchase. The merchant writes this text, and the gateway does not verify it."""
-    is_manual_capture: builtins.bool
+    is_manual_capture: _builtins.bool
     """True if approving the request only reserves the amount, which the merchant captures or voids later."""
-    return_url: builtins.str
+    return_url: _builtins.str
     """The URL to which the payer should be sent afterwards. It is the request's `return_url` with the query
     parameter `payment_request=REQUEST_ID` added. It is empty if the request has no return URL, or if the URL's
     origin is no longer registered for the merchant. It is shown only to a caller who may still pay the request,
     or who has paid it. `GetCheckout` therefore omits it if the request is closed or names a payer.
     """
-    url: builtins.str
+    url: _builtins.str
     """The request's link, in the form in which the gateway publishes it."""
-    @property
+    @_builtins.property
     def mandate(self) -> Global___MandateTerms:
         """The terms of the mandate that the request asks for. It is not set if the request asks only for a payment."""
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the request expires if it is still open."""
 
     def __init__(
         self,
         *,
-        request_id: builtins.str = ...,
+        request_id: _builtins.str = ...,
         status: Global___PaymentRequestStatus.ValueType = ...,
-        merchant_name: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        description: builtins.str = ...,
-        is_manual_capture: builtins.bool = ...,
+        merchant_name: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        description: _builtins.str = ...,
+        is_manual_capture: _builtins.bool = ...,
         mandate: Global___MandateTerms | None = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        return_url: builtins.str = ...,
-        url: builtins.str = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        return_url: _builtins.str = ...,
+        url: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "description", b"description", "expires_at", b"expires_at", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "merchant_name", b"merchant_name", "payee_account", b"payee_account", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "url", b"url"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "mandate", b"mandate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "description", b"description", "expires_at", b"expires_at", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "merchant_name", b"merchant_name", "payee_account", b"payee_account", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Checkout: typing_extensions.TypeAlias = Checkout
+Global___Checkout: _TypeAlias = Checkout  # noqa: Y015
 
-@typing.final
-class Mandate(google.protobuf.message.Message):
+@_typing.final
+class Mandate(_message.Message):
     """A payer's permission for a merchant to charge the payer's account within agreed limits."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    TERMS_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    REVOKED_AT_FIELD_NUMBER: builtins.int
-    REVOKED_BY_FIELD_NUMBER: builtins.int
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    PERIOD_CHARGED_MINOR_FIELD_NUMBER: builtins.int
-    PERIOD_STARTS_AT_FIELD_NUMBER: builtins.int
-    PERIOD_ENDS_AT_FIELD_NUMBER: builtins.int
-    mandate_id: builtins.str
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    REVOKED_AT_FIELD_NUMBER: _builtins.int
+    REVOKED_BY_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    PERIOD_CHARGED_MINOR_FIELD_NUMBER: _builtins.int
+    PERIOD_STARTS_AT_FIELD_NUMBER: _builtins.int
+    PERIOD_ENDS_AT_FIELD_NUMBER: _builtins.int
+    mandate_id: _builtins.str
     """The ID of the mandate, which is unique in the cluster."""
     status: Global___MandateStatus.ValueType
     """Whether the mandate is active, revoked or expired."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the limits and the charges, as an ISO 4217 code such as `INR`."""
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The account that is debited by each charge, written `user@BANK`."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The merchant's account that receives each charge, written `user@BANK`."""
-    description: builtins.str
+    description: _builtins.str
     """The description of the payment request that asked for the mandate."""
-    request_id: builtins.str
+    request_id: _builtins.str
     """The request ID of the payment request that asked for the mandate."""
-    revoked_by: builtins.str
+    revoked_by: _builtins.str
     """The name of the user who revoked the mandate, or `@operator` if an operator did. It is empty if the mandate
     has not been revoked, or if this information was lost in a recovery of the gateway's database.
     """
-    merchant_name: builtins.str
+    merchant_name: _builtins.str
     """The merchant's current registered name. It is empty if the payee is no longer a merchant, and is not set in
     events.
     """
-    period_charged_minor: builtins.int
+    period_charged_minor: _builtins.int
     """The total of the committed charges in the current period, in minor units. It is not set in events."""
-    @property
+    @_builtins.property
     def terms(self) -> Global___MandateTerms:
         """The limits that the payer approved."""
 
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The metadata of the payment request that asked for the mandate. Only the merchant sees it."""
 
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the payer granted the mandate."""
 
-    @property
-    def revoked_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def revoked_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the mandate was revoked. It is not set if the mandate has not been revoked."""
 
-    @property
-    def period_starts_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def period_starts_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the current period began. It is not set in events."""
 
-    @property
-    def period_ends_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def period_ends_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the current period ends and the limit per period resets. It is not set in events."""
 
     def __init__(
         self,
         *,
-        mandate_id: builtins.str = ...,
+        mandate_id: _builtins.str = ...,
         status: Global___MandateStatus.ValueType = ...,
         terms: Global___MandateTerms | None = ...,
-        currency: builtins.str = ...,
-        payer_account: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        description: builtins.str = ...,
-        request_id: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        revoked_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        revoked_by: builtins.str = ...,
-        merchant_name: builtins.str = ...,
-        period_charged_minor: builtins.int = ...,
-        period_starts_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        period_ends_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        currency: _builtins.str = ...,
+        payer_account: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        description: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        revoked_at: _timestamp_pb2.Timestamp | None = ...,
+        revoked_by: _builtins.str = ...,
+        merchant_name: _builtins.str = ...,
+        period_charged_minor: _builtins.int = ...,
+        period_starts_at: _timestamp_pb2.Timestamp | None = ...,
+        period_ends_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "period_ends_at", b"period_ends_at", "period_starts_at", b"period_starts_at", "revoked_at", b"revoked_at", "terms", b"terms"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "currency", b"currency", "description", b"description", "mandate_id", b"mandate_id", "merchant_name", b"merchant_name", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "period_charged_minor", b"period_charged_minor", "period_ends_at", b"period_ends_at", "period_starts_at", b"period_starts_at", "request_id", b"request_id", "revoked_at", b"revoked_at", "revoked_by", b"revoked_by", "status", b"status", "terms", b"terms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "period_ends_at", b"period_ends_at", "period_starts_at", b"period_starts_at", "revoked_at", b"revoked_at", "terms", b"terms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "currency", b"currency", "description", b"description", "mandate_id", b"mandate_id", "merchant_name", b"merchant_name", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "period_charged_minor", b"period_charged_minor", "period_ends_at", b"period_ends_at", "period_starts_at", b"period_starts_at", "request_id", b"request_id", "revoked_at", b"revoked_at", "revoked_by", b"revoked_by", "status", b"status", "terms", b"terms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Mandate: typing_extensions.TypeAlias = Mandate
+Global___Mandate: _TypeAlias = Mandate  # noqa: Y015
 
-@typing.final
-class CreatePaymentRequestRequest(google.protobuf.message.Message):
+@_typing.final
+class CreatePaymentRequestRequest(_message.Message):
     """The request message of `CreatePaymentRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    EXPIRES_IN_FIELD_NUMBER: builtins.int
-    IS_MANUAL_CAPTURE_FIELD_NUMBER: builtins.int
-    RETURN_URL_FIELD_NUMBER: builtins.int
-    PAYER_FIELD_NUMBER: builtins.int
-    MANDATE_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    EXPIRES_IN_FIELD_NUMBER: _builtins.int
+    IS_MANUAL_CAPTURE_FIELD_NUMBER: _builtins.int
+    RETURN_URL_FIELD_NUMBER: _builtins.int
+    PAYER_FIELD_NUMBER: _builtins.int
+    MANDATE_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
     """The idempotency key of the payment request: a UUID in lower case with hyphens. Required. Generate and store it
     before the first attempt, and send the same value with every retry. Request IDs and payment IDs share one
     namespace, so the value must differ from the caller's payment IDs.
     """
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The caller's account that receives the money, written `user@BANK`. It can be omitted if the caller has only
     one account.
     """
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to request, in minor units (paise for INR). It must be greater than 0, unless the request asks for
     a mandate without a first payment.
     """
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amounts, as an ISO 4217 code such as `INR`. Optional. If it is set, it must be the
     cluster's currency.
     """
-    description: builtins.str
+    description: _builtins.str
     """An optional description that is shown to the payer and becomes the memo of the payment: up to 140 characters
     on one line.
     """
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """A reference, such as an order number, that becomes the end-to-end ID of the payment: up to 35 characters on
     one line. It is optional, and need not be unique.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `request_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     payer can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    is_manual_capture: builtins.bool
+    is_manual_capture: _builtins.bool
     """If true, the payer's approval only reserves the amount for 7 days, and the merchant must then capture or void
     the authorization. By default, the approval moves the money immediately.
     """
-    return_url: builtins.str
+    return_url: _builtins.str
     """The URL to which the payer is sent afterwards. Optional. It must be at one of the merchant's registered
     origins. Anyone can open this URL, so do not treat a visit as proof of payment: check the status of the
     request instead.
     """
-    payer: builtins.str
+    payer: _builtins.str
     """The name of the only user who may approve the request. That user is not notified. If it is empty, any customer
     who has the link may approve the request.
     """
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
         """
 
-    @property
-    def expires_in(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def expires_in(self) -> _duration_pb2.Duration:
         """How long the request stays open. It must be a whole number of seconds, from 1 second to 30 days. The default
         is one hour.
         """
 
-    @property
+    @_builtins.property
     def mandate(self) -> Global___MandateTerms:
         """The terms of a mandate to ask the payer for. Optional. If the mandate has an `ends_at`, that time must be
         later than the expiry of the request.
@@ -698,36 +722,39 @@ class CreatePaymentRequestRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        request_id: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        description: builtins.str = ...,
-        end_to_end_id: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
-        expires_in: google.protobuf.duration_pb2.Duration | None = ...,
-        is_manual_capture: builtins.bool = ...,
-        return_url: builtins.str = ...,
-        payer: builtins.str = ...,
+        request_id: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        description: _builtins.str = ...,
+        end_to_end_id: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        expires_in: _duration_pb2.Duration | None = ...,
+        is_manual_capture: _builtins.bool = ...,
+        return_url: _builtins.str = ...,
+        payer: _builtins.str = ...,
         mandate: Global___MandateTerms | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_in", b"expires_in", "mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "description", b"description", "end_to_end_id", b"end_to_end_id", "expires_in", b"expires_in", "idempotency_key", b"idempotency_key", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "metadata", b"metadata", "payee_account", b"payee_account", "payer", b"payer", "request_id", b"request_id", "return_url", b"return_url"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_in", b"expires_in", "mandate", b"mandate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "description", b"description", "end_to_end_id", b"end_to_end_id", "expires_in", b"expires_in", "idempotency_key", b"idempotency_key", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "metadata", b"metadata", "payee_account", b"payee_account", "payer", b"payer", "request_id", b"request_id", "return_url", b"return_url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreatePaymentRequestRequest: typing_extensions.TypeAlias = CreatePaymentRequestRequest
+Global___CreatePaymentRequestRequest: _TypeAlias = CreatePaymentRequestRequest  # noqa: Y015
 
-@typing.final
-class CreatePaymentRequestResponse(google.protobuf.message.Message):
+@_typing.final
+class CreatePaymentRequestResponse(_message.Message):
     """The response message of `CreatePaymentRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_REQUEST_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `request_id` had already created the request."""
-    @property
+    @_builtins.property
     def payment_request(self) -> Global___PaymentRequest:
         """The payment request in its current state, including the link for the payer."""
 
@@ -735,24 +762,27 @@ class CreatePaymentRequestResponse(google.protobuf.message.Message):
         self,
         *,
         payment_request: Global___PaymentRequest | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment_request", b"payment_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment_request", b"payment_request", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment_request", b"payment_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_request", b"payment_request", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreatePaymentRequestResponse: typing_extensions.TypeAlias = CreatePaymentRequestResponse
+Global___CreatePaymentRequestResponse: _TypeAlias = CreatePaymentRequestResponse  # noqa: Y015
 
-@typing.final
-class GetPaymentRequestRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPaymentRequestRequest(_message.Message):
     """The request message of `GetPaymentRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
     """The request ID or the transaction ID of the payment request. Required."""
-    user: builtins.str
+    user: _builtins.str
     """The merchant whose payment request to return. A customer can leave it empty, and cannot specify another user.
     An auditor must set it.
     """
@@ -760,21 +790,25 @@ class GetPaymentRequestRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        request_id: builtins.str = ...,
-        user: builtins.str = ...,
+        request_id: _builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPaymentRequestRequest: typing_extensions.TypeAlias = GetPaymentRequestRequest
+Global___GetPaymentRequestRequest: _TypeAlias = GetPaymentRequestRequest  # noqa: Y015
 
-@typing.final
-class GetPaymentRequestResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPaymentRequestResponse(_message.Message):
     """The response message of `GetPaymentRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
-    @property
+    PAYMENT_REQUEST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def payment_request(self) -> Global___PaymentRequest:
         """The payment request in its current state."""
 
@@ -783,38 +817,41 @@ class GetPaymentRequestResponse(google.protobuf.message.Message):
         *,
         payment_request: Global___PaymentRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment_request", b"payment_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment_request", b"payment_request"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment_request", b"payment_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_request", b"payment_request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPaymentRequestResponse: typing_extensions.TypeAlias = GetPaymentRequestResponse
+Global___GetPaymentRequestResponse: _TypeAlias = GetPaymentRequestResponse  # noqa: Y015
 
-@typing.final
-class ListPaymentRequestsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListPaymentRequestsRequest(_message.Message):
     """The request message of `ListPaymentRequests`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    OMIT_SALES_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    OMIT_SALES_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The maximum number of payment requests to return. The default is 20, and values above 500 are treated as 500."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page. The token stores the
     filters, so you can omit them when you request later pages.
     """
-    user: builtins.str
+    user: _builtins.str
     """The merchant whose payment requests to list. A customer can leave it empty, and cannot specify another user.
     An auditor must set it.
     """
     status: Global___PaymentRequestStatus.ValueType
     """If set, only payment requests with this status are returned."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """If set, only payment requests with exactly this end-to-end ID are returned."""
-    omit_sales: builtins.bool
+    omit_sales: _builtins.bool
     """If true, sales at a counter are left out. These are the requests of tills, and any other request that is a bare
     amount and lasts ten minutes or less, as on the console's Receive screen.
     """
@@ -823,73 +860,85 @@ class ListPaymentRequestsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        user: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        user: _builtins.str = ...,
         status: Global___PaymentRequestStatus.ValueType = ...,
-        end_to_end_id: builtins.str = ...,
-        omit_sales: builtins.bool = ...,
+        end_to_end_id: _builtins.str = ...,
+        omit_sales: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["end_to_end_id", b"end_to_end_id", "omit_sales", b"omit_sales", "page_size", b"page_size", "page_token", b"page_token", "status", b"status", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_to_end_id", b"end_to_end_id", "omit_sales", b"omit_sales", "page_size", b"page_size", "page_token", b"page_token", "status", b"status", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPaymentRequestsRequest: typing_extensions.TypeAlias = ListPaymentRequestsRequest
+Global___ListPaymentRequestsRequest: _TypeAlias = ListPaymentRequestsRequest  # noqa: Y015
 
-@typing.final
-class ListPaymentRequestsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListPaymentRequestsResponse(_message.Message):
     """The response message of `ListPaymentRequests`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_REQUESTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    PAYMENT_REQUESTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page.
 
     Normally, every page except the last is full. However, with `omit_sales`, or with both `status` and
     `end_to_end_id`, each call examines at most 2,500 requests. A page can then be short or empty even though more
     pages follow.
     """
-    @property
-    def payment_requests(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PaymentRequest]:
+    @_builtins.property
+    def payment_requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___PaymentRequest]:
         """The payment requests on this page, newest first."""
 
     def __init__(
         self,
         *,
-        payment_requests: collections.abc.Iterable[Global___PaymentRequest] | None = ...,
-        next_page_token: builtins.str = ...,
+        payment_requests: _abc.Iterable[Global___PaymentRequest] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "payment_requests", b"payment_requests"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "payment_requests", b"payment_requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPaymentRequestsResponse: typing_extensions.TypeAlias = ListPaymentRequestsResponse
+Global___ListPaymentRequestsResponse: _TypeAlias = ListPaymentRequestsResponse  # noqa: Y015
 
-@typing.final
-class CancelPaymentRequestRequest(google.protobuf.message.Message):
+@_typing.final
+class CancelPaymentRequestRequest(_message.Message):
     """The request message of `CancelPaymentRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
     """The request ID or the transaction ID of the payment request. Required."""
     def _unary_response(self) -> CancelPaymentRequestResponse: ...
     def __init__(
         self,
         *,
-        request_id: builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CancelPaymentRequestRequest: typing_extensions.TypeAlias = CancelPaymentRequestRequest
+Global___CancelPaymentRequestRequest: _TypeAlias = CancelPaymentRequestRequest  # noqa: Y015
 
-@typing.final
-class CancelPaymentRequestResponse(google.protobuf.message.Message):
+@_typing.final
+class CancelPaymentRequestResponse(_message.Message):
     """The response message of `CancelPaymentRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
-    @property
+    PAYMENT_REQUEST_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def payment_request(self) -> Global___PaymentRequest:
         """The payment request in its final state, which is cancelled, paid or expired."""
 
@@ -898,67 +947,78 @@ class CancelPaymentRequestResponse(google.protobuf.message.Message):
         *,
         payment_request: Global___PaymentRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment_request", b"payment_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment_request", b"payment_request"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment_request", b"payment_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_request", b"payment_request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CancelPaymentRequestResponse: typing_extensions.TypeAlias = CancelPaymentRequestResponse
+Global___CancelPaymentRequestResponse: _TypeAlias = CancelPaymentRequestResponse  # noqa: Y015
 
-@typing.final
-class UndoSaleRequest(google.protobuf.message.Message):
+@_typing.final
+class UndoSaleRequest(_message.Message):
     """The request message of `UndoSale`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
     """The `request_id` that the caller sent to `CreatePaymentRequest`. Required."""
     def _unary_response(self) -> UndoSaleResponse: ...
     def __init__(
         self,
         *,
-        request_id: builtins.str = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UndoSaleRequest: typing_extensions.TypeAlias = UndoSaleRequest
+Global___UndoSaleRequest: _TypeAlias = UndoSaleRequest  # noqa: Y015
 
-@typing.final
-class UndoSaleResponse(google.protobuf.message.Message):
+@_typing.final
+class UndoSaleResponse(_message.Message):
     """The response message of `UndoSale`. It does not identify the payer."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    outcome: _payment_pb2.Outcome.ValueType
     """Whether the refund was committed or declined."""
-    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    reason: _payment_pb2.DeclineReason.ValueType
     """Why the refund was declined. It is not set if the refund was committed."""
-    replayed: builtins.bool
+    replayed: _builtins.bool
     """True if an earlier call made this refund."""
     def __init__(
         self,
         *,
-        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
-        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
-        replayed: builtins.bool = ...,
+        outcome: _payment_pb2.Outcome.ValueType = ...,
+        reason: _payment_pb2.DeclineReason.ValueType = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["outcome", b"outcome", "reason", b"reason", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "reason", b"reason", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UndoSaleResponse: typing_extensions.TypeAlias = UndoSaleResponse
+Global___UndoSaleResponse: _TypeAlias = UndoSaleResponse  # noqa: Y015
 
-@typing.final
-class GetCheckoutRequest(google.protobuf.message.Message):
+@_typing.final
+class GetCheckoutRequest(_message.Message):
     """The request message of `GetCheckout`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LINK_FIELD_NUMBER: builtins.int
-    TRANSFER_FIELD_NUMBER: builtins.int
-    link: builtins.str
+    LINK_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    link: _builtins.str
     """The payment link: either the payment request's complete `url` or the last segment of its path. Required."""
-    @property
+    @_builtins.property
     def transfer(self) -> Global___DirectTransfer:
         """A transfer to describe instead of a payment request. If it is set, `link` is ignored."""
 
@@ -966,25 +1026,28 @@ class GetCheckoutRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        link: builtins.str = ...,
+        link: _builtins.str = ...,
         transfer: Global___DirectTransfer | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["link", b"link", "transfer", b"transfer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCheckoutRequest: typing_extensions.TypeAlias = GetCheckoutRequest
+Global___GetCheckoutRequest: _TypeAlias = GetCheckoutRequest  # noqa: Y015
 
-@typing.final
-class GetCheckoutResponse(google.protobuf.message.Message):
+@_typing.final
+class GetCheckoutResponse(_message.Message):
     """The response message of `GetCheckout`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHECKOUT_FIELD_NUMBER: builtins.int
-    NAMES_PAYER_FIELD_NUMBER: builtins.int
-    names_payer: builtins.bool
+    CHECKOUT_FIELD_NUMBER: _builtins.int
+    NAMES_PAYER_FIELD_NUMBER: _builtins.int
+    names_payer: _builtins.bool
     """True if the request names its payer. An empty `Checkout.return_url` then does not mean that it has none."""
-    @property
+    @_builtins.property
     def checkout(self) -> Global___Checkout:
         """The details of the payment request to show to the payer."""
 
@@ -992,43 +1055,50 @@ class GetCheckoutResponse(google.protobuf.message.Message):
         self,
         *,
         checkout: Global___Checkout | None = ...,
-        names_payer: builtins.bool = ...,
+        names_payer: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["checkout", b"checkout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["checkout", b"checkout", "names_payer", b"names_payer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkout", b"checkout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkout", b"checkout", "names_payer", b"names_payer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetCheckoutResponse: typing_extensions.TypeAlias = GetCheckoutResponse
+Global___GetCheckoutResponse: _TypeAlias = GetCheckoutResponse  # noqa: Y015
 
-@typing.final
-class CheckLinksRequest(google.protobuf.message.Message):
+@_typing.final
+class CheckLinksRequest(_message.Message):
     """The request message of `CheckLinks`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LINKS_FIELD_NUMBER: builtins.int
-    @property
-    def links(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    LINKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def links(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 250 payment links, each a payment request's complete `url` or the last segment of its path."""
 
     def _unary_response(self) -> CheckLinksResponse: ...
     def __init__(
         self,
         *,
-        links: collections.abc.Iterable[builtins.str] | None = ...,
+        links: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["links", b"links"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["links", b"links"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckLinksRequest: typing_extensions.TypeAlias = CheckLinksRequest
+Global___CheckLinksRequest: _TypeAlias = CheckLinksRequest  # noqa: Y015
 
-@typing.final
-class CheckLinksResponse(google.protobuf.message.Message):
+@_typing.final
+class CheckLinksResponse(_message.Message):
     """The response message of `CheckLinks`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IS_OPEN_FIELD_NUMBER: builtins.int
-    @property
-    def is_open(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+    IS_OPEN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def is_open(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """One value for each link, in the order of the request. It is true if `GetCheckout` would return an open payment
         request, and false if the payment request is closed or the link is invalid.
         """
@@ -1036,23 +1106,27 @@ class CheckLinksResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        is_open: collections.abc.Iterable[builtins.bool] | None = ...,
+        is_open: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_open", b"is_open"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_open", b"is_open"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckLinksResponse: typing_extensions.TypeAlias = CheckLinksResponse
+Global___CheckLinksResponse: _TypeAlias = CheckLinksResponse  # noqa: Y015
 
-@typing.final
-class GetOwnCheckoutRequest(google.protobuf.message.Message):
+@_typing.final
+class GetOwnCheckoutRequest(_message.Message):
     """The request message of `GetOwnCheckout`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LINK_FIELD_NUMBER: builtins.int
-    TRANSFER_FIELD_NUMBER: builtins.int
-    link: builtins.str
+    LINK_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    link: _builtins.str
     """The payment link: either the payment request's complete `url` or the last segment of its path. Required."""
-    @property
+    @_builtins.property
     def transfer(self) -> Global___DirectTransfer:
         """A transfer to describe instead of a payment request. If it is set, `link` is ignored."""
 
@@ -1060,48 +1134,51 @@ class GetOwnCheckoutRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        link: builtins.str = ...,
+        link: _builtins.str = ...,
         transfer: Global___DirectTransfer | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["link", b"link", "transfer", b"transfer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["link", b"link", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetOwnCheckoutRequest: typing_extensions.TypeAlias = GetOwnCheckoutRequest
+Global___GetOwnCheckoutRequest: _TypeAlias = GetOwnCheckoutRequest  # noqa: Y015
 
-@typing.final
-class GetOwnCheckoutResponse(google.protobuf.message.Message):
+@_typing.final
+class GetOwnCheckoutResponse(_message.Message):
     """The response message of `GetOwnCheckout`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHECKOUT_FIELD_NUMBER: builtins.int
-    IS_FOR_ANOTHER_PAYER_FIELD_NUMBER: builtins.int
-    PAYMENT_FIELD_NUMBER: builtins.int
-    NEEDS_FRESH_AUTHENTICATION_FIELD_NUMBER: builtins.int
-    CANNOT_AUTHENTICATE_AFRESH_FIELD_NUMBER: builtins.int
-    PAYEE_FIELD_NUMBER: builtins.int
-    is_for_another_payer: builtins.bool
+    CHECKOUT_FIELD_NUMBER: _builtins.int
+    IS_FOR_ANOTHER_PAYER_FIELD_NUMBER: _builtins.int
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    NEEDS_FRESH_AUTHENTICATION_FIELD_NUMBER: _builtins.int
+    CANNOT_AUTHENTICATE_AFRESH_FIELD_NUMBER: _builtins.int
+    PAYEE_FIELD_NUMBER: _builtins.int
+    is_for_another_payer: _builtins.bool
     """True if the request is reserved for a different payer, so the caller cannot approve it."""
-    needs_fresh_authentication: builtins.bool
+    needs_fresh_authentication: _builtins.bool
     """True if the request asks for a mandate, and the caller must enter their password or log in again before they
     can grant it.
     """
-    cannot_authenticate_afresh: builtins.bool
+    cannot_authenticate_afresh: _builtins.bool
     """True if the caller cannot grant the requested mandate even after logging in again, because their OpenID
     Connect provider cannot confirm that a login is fresh.
     """
-    @property
+    @_builtins.property
     def checkout(self) -> Global___Checkout:
         """The details of the payment request to show to the payer."""
 
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The caller's committed approval of the request, including any later capture, void or refunds. If no approval
         has been committed, this is the caller's approval that is in flight. It is not set if there is neither.
         """
 
-    @property
-    def payee(self) -> interbank.v1.payment_pb2.LookUpPayeeResponse:
+    @_builtins.property
+    def payee(self) -> _payment_pb2.LookUpPayeeResponse:
         """For a transfer, the owner of the payee's account. It is not set if the transfer has been sent and the caller
         has since used up the allowance of `PaymentService.LookUpPayee`.
         """
@@ -1110,54 +1187,57 @@ class GetOwnCheckoutResponse(google.protobuf.message.Message):
         self,
         *,
         checkout: Global___Checkout | None = ...,
-        is_for_another_payer: builtins.bool = ...,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        needs_fresh_authentication: builtins.bool = ...,
-        cannot_authenticate_afresh: builtins.bool = ...,
-        payee: interbank.v1.payment_pb2.LookUpPayeeResponse | None = ...,
+        is_for_another_payer: _builtins.bool = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        needs_fresh_authentication: _builtins.bool = ...,
+        cannot_authenticate_afresh: _builtins.bool = ...,
+        payee: _payment_pb2.LookUpPayeeResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["checkout", b"checkout", "payee", b"payee", "payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cannot_authenticate_afresh", b"cannot_authenticate_afresh", "checkout", b"checkout", "is_for_another_payer", b"is_for_another_payer", "needs_fresh_authentication", b"needs_fresh_authentication", "payee", b"payee", "payment", b"payment"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkout", b"checkout", "payee", b"payee", "payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cannot_authenticate_afresh", b"cannot_authenticate_afresh", "checkout", b"checkout", "is_for_another_payer", b"is_for_another_payer", "needs_fresh_authentication", b"needs_fresh_authentication", "payee", b"payee", "payment", b"payment"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetOwnCheckoutResponse: typing_extensions.TypeAlias = GetOwnCheckoutResponse
+Global___GetOwnCheckoutResponse: _TypeAlias = GetOwnCheckoutResponse  # noqa: Y015
 
-@typing.final
-class ApproveRequest(google.protobuf.message.Message):
+@_typing.final
+class ApproveRequest(_message.Message):
     """The request message of `Approve`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    LINK_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    GRANTS_MANDATE_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    KNOWN_PERIODS_FIELD_NUMBER: builtins.int
-    TRANSFER_FIELD_NUMBER: builtins.int
-    WARNS_OF_DUPLICATE_FIELD_NUMBER: builtins.int
-    DUPLICATE_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    GRANTS_MANDATE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    KNOWN_PERIODS_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    WARNS_OF_DUPLICATE_FIELD_NUMBER: _builtins.int
+    DUPLICATE_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the approval: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry.
     """
-    link: builtins.str
+    link: _builtins.str
     """The payment link: either the payment request's complete `url` or the last segment of its path. Required."""
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The account to debit, written `user@BANK`. Required. It must belong to the caller. If the approval grants a
     mandate, later charges are also debited from this account.
     """
-    grants_mandate: builtins.bool
+    grants_mandate: _builtins.bool
     """Confirms that the caller intends to grant a mandate. It must be true if the request asks for a mandate, and
     false otherwise. This prevents a caller who expects a single payment from granting a mandate by accident.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    password: builtins.str
+    password: _builtins.str
     """The caller's password. It is needed only to grant a mandate, which requires fresh authentication:
 
     - A user with a password must send it, unless they logged in within the last five minutes. At the web console,
@@ -1168,20 +1248,20 @@ class ApproveRequest(google.protobuf.message.Message):
 
     A retry of an approval that the gateway has already received does not require fresh authentication.
     """
-    warns_of_duplicate: builtins.bool
+    warns_of_duplicate: _builtins.bool
     """Asks for `ApproveResponse.duplicate` if the request is a bare amount, as the code of a till is: a payment
     without a description, an `end_to_end_id`, a `return_url` or a mandate.
     """
-    duplicate_id: builtins.str
+    duplicate_id: _builtins.str
     """The `payment_id` of the `ApproveResponse.duplicate` of which the payer has been warned, if any."""
-    @property
-    def known_periods(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Period.ValueType]:
+    @_builtins.property
+    def known_periods(self) -> _containers.RepeatedScalarFieldContainer[Global___Period.ValueType]:
         """The mandate periods that the calling program can display to the payer, in addition to `PERIOD_DAY`,
         `PERIOD_WEEK` and `PERIOD_MONTH`. If the request asks for a mandate with any other period, the call fails with
         `INVALID_ARGUMENT`. This prevents a client from granting a mandate that it cannot describe.
         """
 
-    @property
+    @_builtins.property
     def transfer(self) -> Global___DirectTransfer:
         """A transfer to pay instead of a payment request. If it is set, all other fields except `payer_account` are
         ignored.
@@ -1191,127 +1271,137 @@ class ApproveRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        link: builtins.str = ...,
-        payer_account: builtins.str = ...,
-        grants_mandate: builtins.bool = ...,
-        idempotency_key: builtins.str = ...,
-        password: builtins.str = ...,
-        known_periods: collections.abc.Iterable[Global___Period.ValueType] | None = ...,
+        payment_id: _builtins.str = ...,
+        link: _builtins.str = ...,
+        payer_account: _builtins.str = ...,
+        grants_mandate: _builtins.bool = ...,
+        idempotency_key: _builtins.str = ...,
+        password: _builtins.str = ...,
+        known_periods: _abc.Iterable[Global___Period.ValueType] | None = ...,
         transfer: Global___DirectTransfer | None = ...,
-        warns_of_duplicate: builtins.bool = ...,
-        duplicate_id: builtins.str = ...,
+        warns_of_duplicate: _builtins.bool = ...,
+        duplicate_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["duplicate_id", b"duplicate_id", "grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "known_periods", b"known_periods", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id", "transfer", b"transfer", "warns_of_duplicate", b"warns_of_duplicate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate_id", b"duplicate_id", "grants_mandate", b"grants_mandate", "idempotency_key", b"idempotency_key", "known_periods", b"known_periods", "link", b"link", "password", b"password", "payer_account", b"payer_account", "payment_id", b"payment_id", "transfer", b"transfer", "warns_of_duplicate", b"warns_of_duplicate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApproveRequest: typing_extensions.TypeAlias = ApproveRequest
+Global___ApproveRequest: _TypeAlias = ApproveRequest  # noqa: Y015
 
-@typing.final
-class ApproveResponse(google.protobuf.message.Message):
+@_typing.final
+class ApproveResponse(_message.Message):
     """The response message of `Approve`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    DUPLICATE_FIELD_NUMBER: builtins.int
-    CHECKOUT_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
+    CHECKOUT_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The approval. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this
         response was sent. Its kind is `TRANSACTION_KIND_PAYMENT`, or `TRANSACTION_KIND_AUTHORIZATION` for a request
         with manual capture, or `TRANSACTION_KIND_MANDATE` for a request without an amount.
         """
 
-    @property
-    def duplicate(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def duplicate(self) -> _payment_pb2.Payment:
         """For a transfer, or with `warns_of_duplicate`, the caller's payment of the same amount to the same payee that
         is in flight, or was committed in the last ten minutes and not fully refunded. If it is set, nothing was sent
         and `payment` is not set. To pay again, repeat the call with its `payment_id` in the `duplicate_id` of the
         transfer or of the request.
         """
 
-    @property
+    @_builtins.property
     def checkout(self) -> Global___Checkout:
         """For a transfer that has a `payment`, what `GetCheckout` returns, so that a receipt needs no other call."""
 
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        replayed: builtins.bool = ...,
-        duplicate: interbank.v1.payment_pb2.Payment | None = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        replayed: _builtins.bool = ...,
+        duplicate: _payment_pb2.Payment | None = ...,
         checkout: Global___Checkout | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["checkout", b"checkout", "duplicate", b"duplicate", "payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["checkout", b"checkout", "duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["checkout", b"checkout", "duplicate", b"duplicate", "payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkout", b"checkout", "duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ApproveResponse: typing_extensions.TypeAlias = ApproveResponse
+Global___ApproveResponse: _TypeAlias = ApproveResponse  # noqa: Y015
 
-@typing.final
-class ChargeRequest(google.protobuf.message.Message):
+@_typing.final
+class ChargeRequest(_message.Message):
     """The request message of `Charge`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the charge: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry.
     """
-    mandate_id: builtins.str
+    mandate_id: _builtins.str
     """The ID of the mandate to charge. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to charge, in minor units (paise for INR). It must be greater than 0. A charge that exceeds the
     mandate's limits is declined.
     """
-    currency: builtins.str
+    currency: _builtins.str
     """The currency that the caller expects the mandate to have, as an ISO 4217 code. Optional. If the currencies
     differ, the call fails with `INVALID_ARGUMENT`.
     """
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note that both the merchant and the payer see: up to 140 characters on one line."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """The merchant's reference for the charge, which the payer also sees (`EndToEndId` in ISO 20022): up to 35
     characters on one line. It is optional, and need not be unique.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
@@ -1321,34 +1411,38 @@ class ChargeRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        mandate_id: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        memo: builtins.str = ...,
-        end_to_end_id: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        mandate_id: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        end_to_end_id: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "idempotency_key", b"idempotency_key", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "idempotency_key", b"idempotency_key", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChargeRequest: typing_extensions.TypeAlias = ChargeRequest
+Global___ChargeRequest: _TypeAlias = ChargeRequest  # noqa: Y015
 
-@typing.final
-class ChargeResponse(google.protobuf.message.Message):
+@_typing.final
+class ChargeResponse(_message.Message):
     """The response message of `Charge`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The charge, which appears as a `TRANSACTION_KIND_PAYMENT` with a `mandate_id`. Its outcome is
         `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this response was sent.
         """
@@ -1356,25 +1450,28 @@ class ChargeResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        replayed: builtins.bool = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ChargeResponse: typing_extensions.TypeAlias = ChargeResponse
+Global___ChargeResponse: _TypeAlias = ChargeResponse  # noqa: Y015
 
-@typing.final
-class GetMandateRequest(google.protobuf.message.Message):
+@_typing.final
+class GetMandateRequest(_message.Message):
     """The request message of `GetMandate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    mandate_id: builtins.str
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    mandate_id: _builtins.str
     """The ID of the mandate to return. Required."""
-    user: builtins.str
+    user: _builtins.str
     """The user who granted or received the mandate. A customer can leave it empty, and cannot specify another user.
     An auditor must set it.
     """
@@ -1382,21 +1479,25 @@ class GetMandateRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        mandate_id: builtins.str = ...,
-        user: builtins.str = ...,
+        mandate_id: _builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["mandate_id", b"mandate_id", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandate_id", b"mandate_id", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetMandateRequest: typing_extensions.TypeAlias = GetMandateRequest
+Global___GetMandateRequest: _TypeAlias = GetMandateRequest  # noqa: Y015
 
-@typing.final
-class GetMandateResponse(google.protobuf.message.Message):
+@_typing.final
+class GetMandateResponse(_message.Message):
     """The response message of `GetMandate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATE_FIELD_NUMBER: builtins.int
-    @property
+    MANDATE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def mandate(self) -> Global___Mandate:
         """The mandate in its current state."""
 
@@ -1405,30 +1506,33 @@ class GetMandateResponse(google.protobuf.message.Message):
         *,
         mandate: Global___Mandate | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["mandate", b"mandate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetMandateResponse: typing_extensions.TypeAlias = GetMandateResponse
+Global___GetMandateResponse: _TypeAlias = GetMandateResponse  # noqa: Y015
 
-@typing.final
-class ListMandatesRequest(google.protobuf.message.Message):
+@_typing.final
+class ListMandatesRequest(_message.Message):
     """The request message of `ListMandates`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    GRANTED_ONLY_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    GRANTED_ONLY_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The maximum number of mandates to return. The default is 20, and values above 500 are treated as 500."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
-    user: builtins.str
+    user: _builtins.str
     """The user whose mandates to list. A customer can leave it empty, and cannot specify another user. An auditor
     must set it.
     """
-    granted_only: builtins.bool
+    granted_only: _builtins.bool
     """If true, only the mandates that the user has granted as a payer are returned. By default, the list also
     includes the mandates that the user has received as a merchant.
     """
@@ -1437,66 +1541,78 @@ class ListMandatesRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        user: builtins.str = ...,
-        granted_only: builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        user: _builtins.str = ...,
+        granted_only: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["granted_only", b"granted_only", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted_only", b"granted_only", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListMandatesRequest: typing_extensions.TypeAlias = ListMandatesRequest
+Global___ListMandatesRequest: _TypeAlias = ListMandatesRequest  # noqa: Y015
 
-@typing.final
-class ListMandatesResponse(google.protobuf.message.Message):
+@_typing.final
+class ListMandatesResponse(_message.Message):
     """The response message of `ListMandates`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    MANDATES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def mandates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Mandate]:
+    @_builtins.property
+    def mandates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mandate]:
         """The mandates on this page, newest first."""
 
     def __init__(
         self,
         *,
-        mandates: collections.abc.Iterable[Global___Mandate] | None = ...,
-        next_page_token: builtins.str = ...,
+        mandates: _abc.Iterable[Global___Mandate] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["mandates", b"mandates", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandates", b"mandates", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListMandatesResponse: typing_extensions.TypeAlias = ListMandatesResponse
+Global___ListMandatesResponse: _TypeAlias = ListMandatesResponse  # noqa: Y015
 
-@typing.final
-class RevokeMandateRequest(google.protobuf.message.Message):
+@_typing.final
+class RevokeMandateRequest(_message.Message):
     """The request message of `RevokeMandate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    mandate_id: builtins.str
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    mandate_id: _builtins.str
     """The ID of the mandate to revoke. Required."""
     def _unary_response(self) -> RevokeMandateResponse: ...
     def __init__(
         self,
         *,
-        mandate_id: builtins.str = ...,
+        mandate_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["mandate_id", b"mandate_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandate_id", b"mandate_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeMandateRequest: typing_extensions.TypeAlias = RevokeMandateRequest
+Global___RevokeMandateRequest: _TypeAlias = RevokeMandateRequest  # noqa: Y015
 
-@typing.final
-class RevokeMandateResponse(google.protobuf.message.Message):
+@_typing.final
+class RevokeMandateResponse(_message.Message):
     """The response message of `RevokeMandate`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MANDATE_FIELD_NUMBER: builtins.int
-    @property
+    MANDATE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def mandate(self) -> Global___Mandate:
         """The mandate after the revocation."""
 
@@ -1505,13 +1621,16 @@ class RevokeMandateResponse(google.protobuf.message.Message):
         *,
         mandate: Global___Mandate | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["mandate", b"mandate"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["mandate", b"mandate"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RevokeMandateResponse: typing_extensions.TypeAlias = RevokeMandateResponse
+Global___RevokeMandateResponse: _TypeAlias = RevokeMandateResponse  # noqa: Y015
 
-@typing.final
-class DirectTransfer(google.protobuf.message.Message):
+@_typing.final
+class DirectTransfer(_message.Message):
     """An ordinary payment that a payer starts on the approval page, without a payment request.
 
     `GetCheckout` names the payee only if it is a merchant. `GetOwnCheckout` and `Approve` count towards the limit
@@ -1519,32 +1638,36 @@ class DirectTransfer(google.protobuf.message.Message):
     merchant. `GetOwnCheckout` returns the transfer's payment even if it was declined.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    DUPLICATE_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    DUPLICATE_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the payment: a UUID in lower case with hyphens. Required."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The account to credit, written `user@BANK`. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to pay, in minor units of the cluster's currency. Only `Approve` requires it."""
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note that both the payer and the payee see: up to 140 characters on one line."""
-    duplicate_id: builtins.str
+    duplicate_id: _builtins.str
     """The `payment_id` of the `ApproveResponse.duplicate` of which the payer has been warned, if any."""
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        memo: builtins.str = ...,
-        duplicate_id: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        memo: _builtins.str = ...,
+        duplicate_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "duplicate_id", b"duplicate_id", "memo", b"memo", "payee_account", b"payee_account", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "duplicate_id", b"duplicate_id", "memo", b"memo", "payee_account", b"payee_account", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DirectTransfer: typing_extensions.TypeAlias = DirectTransfer
+Global___DirectTransfer: _TypeAlias = DirectTransfer  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import checkout_pb2 as interbank_dot_v1_dot_checkout__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/checkout_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/checkout_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CheckoutServiceStub(object):
+class CheckoutServiceStub:
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """
@@ -103,7 +103,7 @@ class CheckoutServiceStub(object):
                 _registered_method=True)
 
 
-class CheckoutServiceServicer(object):
+class CheckoutServiceServicer:
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """
@@ -359,7 +359,7 @@ def add_CheckoutServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CheckoutService(object):
+class CheckoutService:
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """

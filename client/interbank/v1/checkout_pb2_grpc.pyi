@@ -15,354 +15,39 @@ to charge the payer's account later, within the limits that the payer approved. 
 can revoke it.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.checkout_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import checkout_pb2 as _checkout_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_CheckoutServiceCreatePaymentRequestType = typing_extensions.TypeVar(
-    '_CheckoutServiceCreatePaymentRequestType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
-        interbank.v1.checkout_pb2.CreatePaymentRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
-        interbank.v1.checkout_pb2.CreatePaymentRequestResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
-        interbank.v1.checkout_pb2.CreatePaymentRequestResponse,
-    ],
-)
 
-_CheckoutServiceGetPaymentRequestType = typing_extensions.TypeVar(
-    '_CheckoutServiceGetPaymentRequestType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetPaymentRequestRequest,
-        interbank.v1.checkout_pb2.GetPaymentRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetPaymentRequestRequest,
-        interbank.v1.checkout_pb2.GetPaymentRequestResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetPaymentRequestRequest,
-        interbank.v1.checkout_pb2.GetPaymentRequestResponse,
-    ],
-)
-
-_CheckoutServiceListPaymentRequestsType = typing_extensions.TypeVar(
-    '_CheckoutServiceListPaymentRequestsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
-        interbank.v1.checkout_pb2.ListPaymentRequestsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
-        interbank.v1.checkout_pb2.ListPaymentRequestsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
-        interbank.v1.checkout_pb2.ListPaymentRequestsResponse,
-    ],
-)
-
-_CheckoutServiceCancelPaymentRequestType = typing_extensions.TypeVar(
-    '_CheckoutServiceCancelPaymentRequestType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
-        interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
-        interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
-        interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
-    ],
-)
-
-_CheckoutServiceUndoSaleType = typing_extensions.TypeVar(
-    '_CheckoutServiceUndoSaleType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.UndoSaleRequest,
-        interbank.v1.checkout_pb2.UndoSaleResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.UndoSaleRequest,
-        interbank.v1.checkout_pb2.UndoSaleResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.UndoSaleRequest,
-        interbank.v1.checkout_pb2.UndoSaleResponse,
-    ],
-)
-
-_CheckoutServiceGetCheckoutType = typing_extensions.TypeVar(
-    '_CheckoutServiceGetCheckoutType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetCheckoutRequest,
-        interbank.v1.checkout_pb2.GetCheckoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetCheckoutRequest,
-        interbank.v1.checkout_pb2.GetCheckoutResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetCheckoutRequest,
-        interbank.v1.checkout_pb2.GetCheckoutResponse,
-    ],
-)
-
-_CheckoutServiceCheckLinksType = typing_extensions.TypeVar(
-    '_CheckoutServiceCheckLinksType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CheckLinksRequest,
-        interbank.v1.checkout_pb2.CheckLinksResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CheckLinksRequest,
-        interbank.v1.checkout_pb2.CheckLinksResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CheckLinksRequest,
-        interbank.v1.checkout_pb2.CheckLinksResponse,
-    ],
-)
-
-_CheckoutServiceGetOwnCheckoutType = typing_extensions.TypeVar(
-    '_CheckoutServiceGetOwnCheckoutType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
-        interbank.v1.checkout_pb2.GetOwnCheckoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
-        interbank.v1.checkout_pb2.GetOwnCheckoutResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
-        interbank.v1.checkout_pb2.GetOwnCheckoutResponse,
-    ],
-)
-
-_CheckoutServiceApproveType = typing_extensions.TypeVar(
-    '_CheckoutServiceApproveType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ApproveRequest,
-        interbank.v1.checkout_pb2.ApproveResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ApproveRequest,
-        interbank.v1.checkout_pb2.ApproveResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ApproveRequest,
-        interbank.v1.checkout_pb2.ApproveResponse,
-    ],
-)
-
-_CheckoutServiceChargeType = typing_extensions.TypeVar(
-    '_CheckoutServiceChargeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ChargeRequest,
-        interbank.v1.checkout_pb2.ChargeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ChargeRequest,
-        interbank.v1.checkout_pb2.ChargeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ChargeRequest,
-        interbank.v1.checkout_pb2.ChargeResponse,
-    ],
-)
-
-_CheckoutServiceGetMandateType = typing_extensions.TypeVar(
-    '_CheckoutServiceGetMandateType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetMandateRequest,
-        interbank.v1.checkout_pb2.GetMandateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetMandateRequest,
-        interbank.v1.checkout_pb2.GetMandateResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetMandateRequest,
-        interbank.v1.checkout_pb2.GetMandateResponse,
-    ],
-)
-
-_CheckoutServiceListMandatesType = typing_extensions.TypeVar(
-    '_CheckoutServiceListMandatesType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListMandatesRequest,
-        interbank.v1.checkout_pb2.ListMandatesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListMandatesRequest,
-        interbank.v1.checkout_pb2.ListMandatesResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListMandatesRequest,
-        interbank.v1.checkout_pb2.ListMandatesResponse,
-    ],
-)
-
-_CheckoutServiceRevokeMandateType = typing_extensions.TypeVar(
-    '_CheckoutServiceRevokeMandateType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.RevokeMandateRequest,
-        interbank.v1.checkout_pb2.RevokeMandateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.RevokeMandateRequest,
-        interbank.v1.checkout_pb2.RevokeMandateResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.RevokeMandateRequest,
-        interbank.v1.checkout_pb2.RevokeMandateResponse,
-    ],
-)
-
-class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestType, _CheckoutServiceGetPaymentRequestType, _CheckoutServiceListPaymentRequestsType, _CheckoutServiceCancelPaymentRequestType, _CheckoutServiceUndoSaleType, _CheckoutServiceGetCheckoutType, _CheckoutServiceCheckLinksType, _CheckoutServiceGetOwnCheckoutType, _CheckoutServiceApproveType, _CheckoutServiceChargeType, _CheckoutServiceGetMandateType, _CheckoutServiceListMandatesType, _CheckoutServiceRevokeMandateType]):
+class CheckoutServiceStub:
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """
 
-    @typing.overload
-    def __init__(self: CheckoutServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
-            interbank.v1.checkout_pb2.CreatePaymentRequestResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetPaymentRequestRequest,
-            interbank.v1.checkout_pb2.GetPaymentRequestResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
-            interbank.v1.checkout_pb2.ListPaymentRequestsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
-            interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.UndoSaleRequest,
-            interbank.v1.checkout_pb2.UndoSaleResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetCheckoutRequest,
-            interbank.v1.checkout_pb2.GetCheckoutResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.CheckLinksRequest,
-            interbank.v1.checkout_pb2.CheckLinksResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
-            interbank.v1.checkout_pb2.GetOwnCheckoutResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ApproveRequest,
-            interbank.v1.checkout_pb2.ApproveResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ChargeRequest,
-            interbank.v1.checkout_pb2.ChargeResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetMandateRequest,
-            interbank.v1.checkout_pb2.GetMandateResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ListMandatesRequest,
-            interbank.v1.checkout_pb2.ListMandatesResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.RevokeMandateRequest,
-            interbank.v1.checkout_pb2.RevokeMandateResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: CheckoutServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
-            interbank.v1.checkout_pb2.CreatePaymentRequestResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetPaymentRequestRequest,
-            interbank.v1.checkout_pb2.GetPaymentRequestResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
-            interbank.v1.checkout_pb2.ListPaymentRequestsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
-            interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.UndoSaleRequest,
-            interbank.v1.checkout_pb2.UndoSaleResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetCheckoutRequest,
-            interbank.v1.checkout_pb2.GetCheckoutResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.CheckLinksRequest,
-            interbank.v1.checkout_pb2.CheckLinksResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
-            interbank.v1.checkout_pb2.GetOwnCheckoutResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ApproveRequest,
-            interbank.v1.checkout_pb2.ApproveResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ChargeRequest,
-            interbank.v1.checkout_pb2.ChargeResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.GetMandateRequest,
-            interbank.v1.checkout_pb2.GetMandateResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.ListMandatesRequest,
-            interbank.v1.checkout_pb2.ListMandatesResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.checkout_pb2.RevokeMandateRequest,
-            interbank.v1.checkout_pb2.RevokeMandateResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    CreatePaymentRequest: _CheckoutServiceCreatePaymentRequestType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> CheckoutServiceAsyncStub: ...
+    CreatePaymentRequest: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.CreatePaymentRequestRequest, _checkout_pb2.CreatePaymentRequestResponse]
     """Creates a payment request and returns it with the link for the payer. At most one request is created for each
     combination of merchant and `request_id`. A retry returns the existing request in its current state.
 
@@ -376,8 +61,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `INVALID_ARGUMENT`: a field is invalid.
     - `FAILED_PRECONDITION`: the `request_id` was already used for a different request or transaction.
     """
-
-    GetPaymentRequest: _CheckoutServiceGetPaymentRequestType
+    GetPaymentRequest: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.GetPaymentRequestRequest, _checkout_pb2.GetPaymentRequestResponse]
     """Returns one of the calling merchant's payment requests. An auditor can read the requests of any merchant.
 
     Errors:
@@ -385,8 +69,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `NOT_FOUND`: the merchant has no such payment request.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    ListPaymentRequests: _CheckoutServiceListPaymentRequestsType
+    ListPaymentRequests: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.ListPaymentRequestsRequest, _checkout_pb2.ListPaymentRequestsResponse]
     """Returns a page of the calling merchant's payment requests, newest first. An auditor can list the requests of
     any merchant.
 
@@ -395,8 +78,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `INVALID_ARGUMENT`: a filter or the page token is invalid.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    CancelPaymentRequest: _CheckoutServiceCancelPaymentRequestType
+    CancelPaymentRequest: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.CancelPaymentRequestRequest, _checkout_pb2.CancelPaymentRequestResponse]
     """Cancels an open payment request. If an attempt to pay the request is in flight, the call first waits for its
     outcome. The returned request is never open. Check its status, because the request may have been paid or may
     have expired before it could be cancelled.
@@ -409,8 +91,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `NOT_FOUND`: the caller has no such payment request.
     - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
     """
-
-    UndoSale: _CheckoutServiceUndoSaleType
+    UndoSale: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.UndoSaleRequest, _checkout_pb2.UndoSaleResponse]
     """Refunds the whole payment of a payment request to its payer, within two minutes of that payment. A till can
     undo only its own last paid sale. The refund's metadata then contains the till's name, under `undone_at_till`.
     A merchant who has a passkey must confirm the call, as for `PaymentService.Refund`.
@@ -424,29 +105,25 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `FAILED_PRECONDITION` with the reason `NOT_UNDOABLE`: the request is unpaid, a limit above is exceeded, a part
       of the payment has been refunded in another way, or 20 attempts were declined.
     """
-
-    GetCheckout: _CheckoutServiceGetCheckoutType
+    GetCheckout: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.GetCheckoutRequest, _checkout_pb2.GetCheckoutResponse]
     """Returns the details of a payment request that a payer sees. The caller needs the request's link, but does not
     need to log in.
 
     The call fails with `NOT_FOUND` if the link is invalid, or if the request is open but its creator is no longer
     an enabled merchant.
     """
-
-    CheckLinks: _CheckoutServiceCheckLinksType
+    CheckLinks: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.CheckLinksRequest, _checkout_pb2.CheckLinksResponse]
     """Reports which of several payment links belong to open payment requests. The caller does not need to log in.
     The web console uses this call to keep all of its open approval pages current.
     """
-
-    GetOwnCheckout: _CheckoutServiceGetOwnCheckoutType
+    GetOwnCheckout: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.GetOwnCheckoutRequest, _checkout_pb2.GetOwnCheckoutResponse]
     """Returns the same details as `GetCheckout`, and also reports whether the calling user may approve the request
     or has already done so. It fails with `NOT_FOUND` in the same cases as `GetCheckout`.
 
     If the caller recently paid a request that was then lost in a recovery of the gateway's database, the response
     is reconstructed from the caller's approval.
     """
-
-    Approve: _CheckoutServiceApproveType
+    Approve: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.ApproveRequest, _checkout_pb2.ApproveResponse]
     """Pays a payment request from one of the caller's accounts. If the request asks for a mandate, the same
     transaction grants it. At most one approval of a request is ever committed. If an approval is declined, the
     request stays open.
@@ -461,8 +138,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
       the caller has not authenticated recently (see `ApproveRequest.password`).
     - `INVALID_ARGUMENT`: `grants_mandate` or `known_periods` does not match the request.
     """
-
-    Charge: _CheckoutServiceChargeType
+    Charge: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.ChargeRequest, _checkout_pb2.ChargeResponse]
     """Collects a payment from a payer under a mandate. Only the merchant who received the mandate may charge it.
 
     The retry rules and status codes of `PaymentService.Pay` apply. In addition:
@@ -471,8 +147,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `PERMISSION_DENIED`: the caller is the mandate's payer or is no longer a merchant, or the payer is no longer
       a user.
     """
-
-    GetMandate: _CheckoutServiceGetMandateType
+    GetMandate: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.GetMandateRequest, _checkout_pb2.GetMandateResponse]
     """Returns a mandate that the calling user has granted or received. An auditor can read the mandates of any user.
 
     Errors:
@@ -480,8 +155,7 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `NOT_FOUND`: the user has no such mandate.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    ListMandates: _CheckoutServiceListMandatesType
+    ListMandates: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.ListMandatesRequest, _checkout_pb2.ListMandatesResponse]
     """Returns a page of the mandates that the calling user has granted or received, newest first. An auditor can
     list the mandates of any user.
 
@@ -490,80 +164,155 @@ class CheckoutServiceStub(typing.Generic[_CheckoutServiceCreatePaymentRequestTyp
     - `INVALID_ARGUMENT`: the page token is invalid.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    RevokeMandate: _CheckoutServiceRevokeMandateType
+    RevokeMandate: _grpc.UnaryUnaryMultiCallable[_checkout_pb2.RevokeMandateRequest, _checkout_pb2.RevokeMandateResponse]
     """Revokes a mandate. Either its payer or its merchant may call this, and the call succeeds even if the banks are
     unavailable. Charges that are in flight are declined, and no later charge is committed.
 
     The call fails with `NOT_FOUND` if the caller has no such mandate.
     """
 
-CheckoutServiceAsyncStub: typing_extensions.TypeAlias = CheckoutServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
-        interbank.v1.checkout_pb2.CreatePaymentRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetPaymentRequestRequest,
-        interbank.v1.checkout_pb2.GetPaymentRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
-        interbank.v1.checkout_pb2.ListPaymentRequestsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
-        interbank.v1.checkout_pb2.CancelPaymentRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.UndoSaleRequest,
-        interbank.v1.checkout_pb2.UndoSaleResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetCheckoutRequest,
-        interbank.v1.checkout_pb2.GetCheckoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.CheckLinksRequest,
-        interbank.v1.checkout_pb2.CheckLinksResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
-        interbank.v1.checkout_pb2.GetOwnCheckoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ApproveRequest,
-        interbank.v1.checkout_pb2.ApproveResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ChargeRequest,
-        interbank.v1.checkout_pb2.ChargeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.GetMandateRequest,
-        interbank.v1.checkout_pb2.GetMandateResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.ListMandatesRequest,
-        interbank.v1.checkout_pb2.ListMandatesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.checkout_pb2.RevokeMandateRequest,
-        interbank.v1.checkout_pb2.RevokeMandateResponse,
-    ],
-]
-
-class CheckoutServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class CheckoutServiceAsyncStub(CheckoutServiceStub):
     """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
     mandates. The gateway serves it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    CreatePaymentRequest: _aio.UnaryUnaryMultiCallable[_checkout_pb2.CreatePaymentRequestRequest, _checkout_pb2.CreatePaymentRequestResponse]  # type: ignore[assignment]
+    """Creates a payment request and returns it with the link for the payer. At most one request is created for each
+    combination of merchant and `request_id`. A retry returns the existing request in its current state.
+
+    A till may set only `request_id`, `payee_account`, `amount_minor`, `currency` and an `expires_in` of at most
+    the default. Its request is stored under an ID that is derived from `request_id` and the till's own ID.
+    A retry does not tell a till who has paid.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: the caller is not a merchant, or `payee_account` belongs to another user.
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `FAILED_PRECONDITION`: the `request_id` was already used for a different request or transaction.
+    """
+    GetPaymentRequest: _aio.UnaryUnaryMultiCallable[_checkout_pb2.GetPaymentRequestRequest, _checkout_pb2.GetPaymentRequestResponse]  # type: ignore[assignment]
+    """Returns one of the calling merchant's payment requests. An auditor can read the requests of any merchant.
+
+    Errors:
+
+    - `NOT_FOUND`: the merchant has no such payment request.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    ListPaymentRequests: _aio.UnaryUnaryMultiCallable[_checkout_pb2.ListPaymentRequestsRequest, _checkout_pb2.ListPaymentRequestsResponse]  # type: ignore[assignment]
+    """Returns a page of the calling merchant's payment requests, newest first. An auditor can list the requests of
+    any merchant.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a filter or the page token is invalid.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    CancelPaymentRequest: _aio.UnaryUnaryMultiCallable[_checkout_pb2.CancelPaymentRequestRequest, _checkout_pb2.CancelPaymentRequestResponse]  # type: ignore[assignment]
+    """Cancels an open payment request. If an attempt to pay the request is in flight, the call first waits for its
+    outcome. The returned request is never open. Check its status, because the request may have been paid or may
+    have expired before it could be cancelled.
+
+    A till can cancel only the requests that it has created, and must pass the `request_id` that it sent to
+    `CreatePaymentRequest`. The response to a till omits `payer_account`.
+
+    Errors:
+
+    - `NOT_FOUND`: the caller has no such payment request.
+    - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
+    """
+    UndoSale: _aio.UnaryUnaryMultiCallable[_checkout_pb2.UndoSaleRequest, _checkout_pb2.UndoSaleResponse]  # type: ignore[assignment]
+    """Refunds the whole payment of a payment request to its payer, within two minutes of that payment. A till can
+    undo only its own last paid sale. The refund's metadata then contains the till's name, under `undone_at_till`.
+    A merchant who has a passkey must confirm the call, as for `PaymentService.Refund`.
+
+    The gateway derives the refund's idempotency key, so a sale is refunded at most once. A retry reports a refund
+    that has committed, even after the two minutes. After a decline, the next call makes a new attempt.
+
+    Errors:
+
+    - `NOT_FOUND`: the caller has no such payment request.
+    - `FAILED_PRECONDITION` with the reason `NOT_UNDOABLE`: the request is unpaid, a limit above is exceeded, a part
+      of the payment has been refunded in another way, or 20 attempts were declined.
+    """
+    GetCheckout: _aio.UnaryUnaryMultiCallable[_checkout_pb2.GetCheckoutRequest, _checkout_pb2.GetCheckoutResponse]  # type: ignore[assignment]
+    """Returns the details of a payment request that a payer sees. The caller needs the request's link, but does not
+    need to log in.
+
+    The call fails with `NOT_FOUND` if the link is invalid, or if the request is open but its creator is no longer
+    an enabled merchant.
+    """
+    CheckLinks: _aio.UnaryUnaryMultiCallable[_checkout_pb2.CheckLinksRequest, _checkout_pb2.CheckLinksResponse]  # type: ignore[assignment]
+    """Reports which of several payment links belong to open payment requests. The caller does not need to log in.
+    The web console uses this call to keep all of its open approval pages current.
+    """
+    GetOwnCheckout: _aio.UnaryUnaryMultiCallable[_checkout_pb2.GetOwnCheckoutRequest, _checkout_pb2.GetOwnCheckoutResponse]  # type: ignore[assignment]
+    """Returns the same details as `GetCheckout`, and also reports whether the calling user may approve the request
+    or has already done so. It fails with `NOT_FOUND` in the same cases as `GetCheckout`.
+
+    If the caller recently paid a request that was then lost in a recovery of the gateway's database, the response
+    is reconstructed from the caller's approval.
+    """
+    Approve: _aio.UnaryUnaryMultiCallable[_checkout_pb2.ApproveRequest, _checkout_pb2.ApproveResponse]  # type: ignore[assignment]
+    """Pays a payment request from one of the caller's accounts. If the request asks for a mandate, the same
+    transaction grants it. At most one approval of a request is ever committed. If an approval is declined, the
+    request stays open.
+
+    A retry returns the recorded outcome, even if the request and its link have since been lost in a recovery of
+    the gateway's database.
+
+    The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+    - `NOT_FOUND`: the link is invalid.
+    - `PERMISSION_DENIED`: the request is reserved for another payer, or the approval would grant a mandate and
+      the caller has not authenticated recently (see `ApproveRequest.password`).
+    - `INVALID_ARGUMENT`: `grants_mandate` or `known_periods` does not match the request.
+    """
+    Charge: _aio.UnaryUnaryMultiCallable[_checkout_pb2.ChargeRequest, _checkout_pb2.ChargeResponse]  # type: ignore[assignment]
+    """Collects a payment from a payer under a mandate. Only the merchant who received the mandate may charge it.
+
+    The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+    - `NOT_FOUND`: the mandate does not exist, or the caller is not a party to it.
+    - `PERMISSION_DENIED`: the caller is the mandate's payer or is no longer a merchant, or the payer is no longer
+      a user.
+    """
+    GetMandate: _aio.UnaryUnaryMultiCallable[_checkout_pb2.GetMandateRequest, _checkout_pb2.GetMandateResponse]  # type: ignore[assignment]
+    """Returns a mandate that the calling user has granted or received. An auditor can read the mandates of any user.
+
+    Errors:
+
+    - `NOT_FOUND`: the user has no such mandate.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    ListMandates: _aio.UnaryUnaryMultiCallable[_checkout_pb2.ListMandatesRequest, _checkout_pb2.ListMandatesResponse]  # type: ignore[assignment]
+    """Returns a page of the mandates that the calling user has granted or received, newest first. An auditor can
+    list the mandates of any user.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the page token is invalid.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    RevokeMandate: _aio.UnaryUnaryMultiCallable[_checkout_pb2.RevokeMandateRequest, _checkout_pb2.RevokeMandateResponse]  # type: ignore[assignment]
+    """Revokes a mandate. Either its payer or its merchant may call this, and the call succeeds even if the banks are
+    unavailable. Charges that are in flight are declined, and no later charge is committed.
+
+    The call fails with `NOT_FOUND` if the caller has no such mandate.
+    """
+
+class CheckoutServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets merchants create payment requests and charge mandates, and lets payers approve requests and revoke
+    mandates. The gateway serves it.
+    """
+
+    @_abc_1.abstractmethod
     def CreatePaymentRequest(
         self,
-        request: interbank.v1.checkout_pb2.CreatePaymentRequestRequest,
+        request: _checkout_pb2.CreatePaymentRequestRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.CreatePaymentRequestResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.CreatePaymentRequestResponse]]:
+    ) -> _typing.Union[_checkout_pb2.CreatePaymentRequestResponse, _abc.Awaitable[_checkout_pb2.CreatePaymentRequestResponse]]:
         """Creates a payment request and returns it with the link for the payer. At most one request is created for each
         combination of merchant and `request_id`. A retry returns the existing request in its current state.
 
@@ -578,12 +327,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the `request_id` was already used for a different request or transaction.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetPaymentRequest(
         self,
-        request: interbank.v1.checkout_pb2.GetPaymentRequestRequest,
+        request: _checkout_pb2.GetPaymentRequestRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.GetPaymentRequestResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.GetPaymentRequestResponse]]:
+    ) -> _typing.Union[_checkout_pb2.GetPaymentRequestResponse, _abc.Awaitable[_checkout_pb2.GetPaymentRequestResponse]]:
         """Returns one of the calling merchant's payment requests. An auditor can read the requests of any merchant.
 
         Errors:
@@ -592,12 +341,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListPaymentRequests(
         self,
-        request: interbank.v1.checkout_pb2.ListPaymentRequestsRequest,
+        request: _checkout_pb2.ListPaymentRequestsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.ListPaymentRequestsResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.ListPaymentRequestsResponse]]:
+    ) -> _typing.Union[_checkout_pb2.ListPaymentRequestsResponse, _abc.Awaitable[_checkout_pb2.ListPaymentRequestsResponse]]:
         """Returns a page of the calling merchant's payment requests, newest first. An auditor can list the requests of
         any merchant.
 
@@ -607,12 +356,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CancelPaymentRequest(
         self,
-        request: interbank.v1.checkout_pb2.CancelPaymentRequestRequest,
+        request: _checkout_pb2.CancelPaymentRequestRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.CancelPaymentRequestResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.CancelPaymentRequestResponse]]:
+    ) -> _typing.Union[_checkout_pb2.CancelPaymentRequestResponse, _abc.Awaitable[_checkout_pb2.CancelPaymentRequestResponse]]:
         """Cancels an open payment request. If an attempt to pay the request is in flight, the call first waits for its
         outcome. The returned request is never open. Check its status, because the request may have been paid or may
         have expired before it could be cancelled.
@@ -626,12 +375,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the request is just expiring, or the gateway's records are incomplete. Retry the call.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def UndoSale(
         self,
-        request: interbank.v1.checkout_pb2.UndoSaleRequest,
+        request: _checkout_pb2.UndoSaleRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.UndoSaleResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.UndoSaleResponse]]:
+    ) -> _typing.Union[_checkout_pb2.UndoSaleResponse, _abc.Awaitable[_checkout_pb2.UndoSaleResponse]]:
         """Refunds the whole payment of a payment request to its payer, within two minutes of that payment. A till can
         undo only its own last paid sale. The refund's metadata then contains the till's name, under `undone_at_till`.
         A merchant who has a passkey must confirm the call, as for `PaymentService.Refund`.
@@ -646,12 +395,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
           of the payment has been refunded in another way, or 20 attempts were declined.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetCheckout(
         self,
-        request: interbank.v1.checkout_pb2.GetCheckoutRequest,
+        request: _checkout_pb2.GetCheckoutRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.GetCheckoutResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.GetCheckoutResponse]]:
+    ) -> _typing.Union[_checkout_pb2.GetCheckoutResponse, _abc.Awaitable[_checkout_pb2.GetCheckoutResponse]]:
         """Returns the details of a payment request that a payer sees. The caller needs the request's link, but does not
         need to log in.
 
@@ -659,22 +408,22 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         an enabled merchant.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CheckLinks(
         self,
-        request: interbank.v1.checkout_pb2.CheckLinksRequest,
+        request: _checkout_pb2.CheckLinksRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.CheckLinksResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.CheckLinksResponse]]:
+    ) -> _typing.Union[_checkout_pb2.CheckLinksResponse, _abc.Awaitable[_checkout_pb2.CheckLinksResponse]]:
         """Reports which of several payment links belong to open payment requests. The caller does not need to log in.
         The web console uses this call to keep all of its open approval pages current.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetOwnCheckout(
         self,
-        request: interbank.v1.checkout_pb2.GetOwnCheckoutRequest,
+        request: _checkout_pb2.GetOwnCheckoutRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.GetOwnCheckoutResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.GetOwnCheckoutResponse]]:
+    ) -> _typing.Union[_checkout_pb2.GetOwnCheckoutResponse, _abc.Awaitable[_checkout_pb2.GetOwnCheckoutResponse]]:
         """Returns the same details as `GetCheckout`, and also reports whether the calling user may approve the request
         or has already done so. It fails with `NOT_FOUND` in the same cases as `GetCheckout`.
 
@@ -682,12 +431,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         is reconstructed from the caller's approval.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Approve(
         self,
-        request: interbank.v1.checkout_pb2.ApproveRequest,
+        request: _checkout_pb2.ApproveRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.ApproveResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.ApproveResponse]]:
+    ) -> _typing.Union[_checkout_pb2.ApproveResponse, _abc.Awaitable[_checkout_pb2.ApproveResponse]]:
         """Pays a payment request from one of the caller's accounts. If the request asks for a mandate, the same
         transaction grants it. At most one approval of a request is ever committed. If an approval is declined, the
         request stays open.
@@ -703,12 +452,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: `grants_mandate` or `known_periods` does not match the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Charge(
         self,
-        request: interbank.v1.checkout_pb2.ChargeRequest,
+        request: _checkout_pb2.ChargeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.ChargeResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.ChargeResponse]]:
+    ) -> _typing.Union[_checkout_pb2.ChargeResponse, _abc.Awaitable[_checkout_pb2.ChargeResponse]]:
         """Collects a payment from a payer under a mandate. Only the merchant who received the mandate may charge it.
 
         The retry rules and status codes of `PaymentService.Pay` apply. In addition:
@@ -718,12 +467,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
           a user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetMandate(
         self,
-        request: interbank.v1.checkout_pb2.GetMandateRequest,
+        request: _checkout_pb2.GetMandateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.GetMandateResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.GetMandateResponse]]:
+    ) -> _typing.Union[_checkout_pb2.GetMandateResponse, _abc.Awaitable[_checkout_pb2.GetMandateResponse]]:
         """Returns a mandate that the calling user has granted or received. An auditor can read the mandates of any user.
 
         Errors:
@@ -732,12 +481,12 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListMandates(
         self,
-        request: interbank.v1.checkout_pb2.ListMandatesRequest,
+        request: _checkout_pb2.ListMandatesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.ListMandatesResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.ListMandatesResponse]]:
+    ) -> _typing.Union[_checkout_pb2.ListMandatesResponse, _abc.Awaitable[_checkout_pb2.ListMandatesResponse]]:
         """Returns a page of the mandates that the calling user has granted or received, newest first. An auditor can
         list the mandates of any user.
 
@@ -747,16 +496,16 @@ class CheckoutServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RevokeMandate(
         self,
-        request: interbank.v1.checkout_pb2.RevokeMandateRequest,
+        request: _checkout_pb2.RevokeMandateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.checkout_pb2.RevokeMandateResponse, collections.abc.Awaitable[interbank.v1.checkout_pb2.RevokeMandateResponse]]:
+    ) -> _typing.Union[_checkout_pb2.RevokeMandateResponse, _abc.Awaitable[_checkout_pb2.RevokeMandateResponse]]:
         """Revokes a mandate. Either its payer or its merchant may call this, and the call succeeds even if the banks are
         unavailable. Charges that are in flight are declined, and no later charge is committed.
 
         The call fails with `NOT_FOUND` if the caller has no such mandate.
         """
 
-def add_CheckoutServiceServicer_to_server(servicer: CheckoutServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_CheckoutServiceServicer_to_server(servicer: CheckoutServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,57 +3,66 @@
 isort:skip_file
 The API with which the cluster's processes compare their clocks, in order to detect a clock that is wrong."""
 
-import builtins
-import google.protobuf.descriptor
-import google.protobuf.message
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class GetTimeRequest(google.protobuf.message.Message):
+@_typing.final
+class GetTimeRequest(_message.Message):
     """The request message of `GetTime`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetTimeResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTimeRequest: typing_extensions.TypeAlias = GetTimeRequest
+Global___GetTimeRequest: _TypeAlias = GetTimeRequest  # noqa: Y015
 
-@typing.final
-class GetTimeResponse(google.protobuf.message.Message):
+@_typing.final
+class GetTimeResponse(_message.Message):
     """A reading of a node's wall clock."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIME_US_FIELD_NUMBER: builtins.int
-    JUMP_US_FIELD_NUMBER: builtins.int
-    IS_TRUSTED_FIELD_NUMBER: builtins.int
-    time_us: builtins.int
+    TIME_US_FIELD_NUMBER: _builtins.int
+    JUMP_US_FIELD_NUMBER: _builtins.int
+    IS_TRUSTED_FIELD_NUMBER: _builtins.int
+    time_us: _builtins.int
     """The time on the node's wall clock, as Unix time in microseconds."""
-    jump_us: builtins.int
+    jump_us: _builtins.int
     """The distance by which the node has seen its wall clock jump, in microseconds. It is positive for a jump
     forwards and negative for a jump backwards. Jumps that the node's peers have confirmed as correct are not
     counted.
     """
-    is_trusted: builtins.bool
+    is_trusted: _builtins.bool
     """True if the node's peers have confirmed that its clock is correct."""
     def __init__(
         self,
         *,
-        time_us: builtins.int = ...,
-        jump_us: builtins.int = ...,
-        is_trusted: builtins.bool = ...,
+        time_us: _builtins.int = ...,
+        jump_us: _builtins.int = ...,
+        is_trusted: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_trusted", b"is_trusted", "jump_us", b"jump_us", "time_us", b"time_us"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_trusted", b"is_trusted", "jump_us", b"jump_us", "time_us", b"time_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetTimeResponse: typing_extensions.TypeAlias = GetTimeResponse
+Global___GetTimeResponse: _TypeAlias = GetTimeResponse  # noqa: Y015

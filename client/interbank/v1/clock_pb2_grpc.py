@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import clock_pb2 as interbank_dot_v1_dot_clock__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/clock_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/clock_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ClockServiceStub(object):
+class ClockServiceStub:
     """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
     the gateway calls it at each bank, and every other process calls it at the gateway.
     """
@@ -43,7 +43,7 @@ class ClockServiceStub(object):
                 _registered_method=True)
 
 
-class ClockServiceServicer(object):
+class ClockServiceServicer:
     """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
     the gateway calls it at each bank, and every other process calls it at the gateway.
     """
@@ -71,7 +71,7 @@ def add_ClockServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ClockService(object):
+class ClockService:
     """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
     the gateway calls it at each bank, and every other process calls it at the gateway.
     """

@@ -3,86 +3,62 @@
 isort:skip_file
 The API with which the cluster's processes compare their clocks, in order to detect a clock that is wrong."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.clock_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import clock_pb2 as _clock_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ClockServiceGetTimeType = typing_extensions.TypeVar(
-    '_ClockServiceGetTimeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.clock_pb2.GetTimeRequest,
-        interbank.v1.clock_pb2.GetTimeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.clock_pb2.GetTimeRequest,
-        interbank.v1.clock_pb2.GetTimeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.clock_pb2.GetTimeRequest,
-        interbank.v1.clock_pb2.GetTimeResponse,
-    ],
-)
 
-class ClockServiceStub(typing.Generic[_ClockServiceGetTimeType]):
+class ClockServiceStub:
     """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
     the gateway calls it at each bank, and every other process calls it at the gateway.
     """
 
-    @typing.overload
-    def __init__(self: ClockServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.clock_pb2.GetTimeRequest,
-            interbank.v1.clock_pb2.GetTimeResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ClockServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.clock_pb2.GetTimeRequest,
-            interbank.v1.clock_pb2.GetTimeResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetTime: _ClockServiceGetTimeType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ClockServiceAsyncStub: ...
+    GetTime: _grpc.UnaryUnaryMultiCallable[_clock_pb2.GetTimeRequest, _clock_pb2.GetTimeResponse]
     """Returns the time on the node's wall clock, and reports whether that clock can be trusted."""
 
-ClockServiceAsyncStub: typing_extensions.TypeAlias = ClockServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.clock_pb2.GetTimeRequest,
-        interbank.v1.clock_pb2.GetTimeResponse,
-    ],
-]
-
-class ClockServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ClockServiceAsyncStub(ClockServiceStub):
     """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
     the gateway calls it at each bank, and every other process calls it at the gateway.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetTime: _aio.UnaryUnaryMultiCallable[_clock_pb2.GetTimeRequest, _clock_pb2.GetTimeResponse]  # type: ignore[assignment]
+    """Returns the time on the node's wall clock, and reports whether that clock can be trusted."""
+
+class ClockServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Reports a node's current time. The leader of the gateway and the leader of each bank serve it. Once per second,
+    the gateway calls it at each bank, and every other process calls it at the gateway.
+    """
+
+    @_abc_1.abstractmethod
     def GetTime(
         self,
-        request: interbank.v1.clock_pb2.GetTimeRequest,
+        request: _clock_pb2.GetTimeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.clock_pb2.GetTimeResponse, collections.abc.Awaitable[interbank.v1.clock_pb2.GetTimeResponse]]:
+    ) -> _typing.Union[_clock_pb2.GetTimeResponse, _abc.Awaitable[_clock_pb2.GetTimeResponse]]:
         """Returns the time on the node's wall clock, and reports whether that clock can be trusted."""
 
-def add_ClockServiceServicer_to_server(servicer: ClockServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ClockServiceServicer_to_server(servicer: ClockServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -5,29 +5,29 @@ The API with which a bank enrols its own customers as users of the cluster. Thes
 bank's OpenID Connect provider (see `OidcService`).
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _CustomerStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _CustomerStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_CustomerStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _CustomerStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CustomerStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CUSTOMER_STATUS_UNSPECIFIED: _CustomerStatus.ValueType  # 0
     CUSTOMER_STATUS_ENROLLED: _CustomerStatus.ValueType  # 1
     """The customer is enrolled and can log in."""
@@ -46,228 +46,259 @@ CUSTOMER_STATUS_REMOVED: CustomerStatus.ValueType  # 2
 """The bank removed the customer, who can no longer log in. The bank can enrol the customer again."""
 CUSTOMER_STATUS_DISABLED: CustomerStatus.ValueType  # 3
 """An operator of the cluster disabled the customer, who can no longer log in. The bank cannot undo this."""
-Global___CustomerStatus: typing_extensions.TypeAlias = CustomerStatus
+Global___CustomerStatus: _TypeAlias = CustomerStatus  # noqa: Y015
 
-@typing.final
-class Customer(google.protobuf.message.Message):
+@_typing.final
+class Customer(_message.Message):
     """A user that a bank has enrolled."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ISSUER_FIELD_NUMBER: builtins.int
-    SUBJECT_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    CHANGED_AT_FIELD_NUMBER: builtins.int
-    CLAIM_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ISSUER_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    CHANGED_AT_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The customer's user name, which is unique in the cluster."""
-    issuer: builtins.str
+    issuer: _builtins.str
     """The issuer URL of the OpenID Connect provider that the customer is linked to."""
-    subject: builtins.str
+    subject: _builtins.str
     """The value that identifies the customer at the provider."""
     status: Global___CustomerStatus.ValueType
     """Whether the customer is enrolled, removed or disabled."""
-    claim: builtins.str
+    claim: _builtins.str
     """The name of the ID token claim that contains `subject`, such as `sub`."""
-    @property
-    def changed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def changed_at(self) -> _timestamp_pb2.Timestamp:
         """The time of the most recent change to the customer."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        issuer: builtins.str = ...,
-        subject: builtins.str = ...,
+        name: _builtins.str = ...,
+        issuer: _builtins.str = ...,
+        subject: _builtins.str = ...,
         status: Global___CustomerStatus.ValueType = ...,
-        changed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        claim: builtins.str = ...,
+        changed_at: _timestamp_pb2.Timestamp | None = ...,
+        claim: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["changed_at", b"changed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["changed_at", b"changed_at", "claim", b"claim", "issuer", b"issuer", "name", b"name", "status", b"status", "subject", b"subject"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["changed_at", b"changed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed_at", b"changed_at", "claim", b"claim", "issuer", b"issuer", "name", b"name", "status", b"status", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Customer: typing_extensions.TypeAlias = Customer
+Global___Customer: _TypeAlias = Customer  # noqa: Y015
 
-@typing.final
-class EnrolCustomersRequest(google.protobuf.message.Message):
+@_typing.final
+class EnrolCustomersRequest(_message.Message):
     """The request message of `EnrolCustomers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Entry(google.protobuf.message.Message):
+    @_typing.final
+    class Entry(_message.Message):
         """One customer to enrol."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        NAME_FIELD_NUMBER: builtins.int
-        SUBJECT_FIELD_NUMBER: builtins.int
-        DISPLAY_NAME_FIELD_NUMBER: builtins.int
-        name: builtins.str
+        NAME_FIELD_NUMBER: _builtins.int
+        SUBJECT_FIELD_NUMBER: _builtins.int
+        DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
         """The customer's user name, which must be unique in the whole cluster. Required. The customer's account is
         `name@BANK`.
         """
-        subject: builtins.str
+        subject: _builtins.str
         """The value that identifies the customer at the bank's OpenID Connect provider: 1 to 255 printable ASCII
         characters. Required. It is the value of the provider's subject claim, which is `sub` by default.
         """
-        display_name: builtins.str
+        display_name: _builtins.str
         """The customer's display name (see `AddUserRequest`). If it is empty, or if an operator has disabled the
         customer, the stored name is unchanged.
         """
         def __init__(
             self,
             *,
-            name: builtins.str = ...,
-            subject: builtins.str = ...,
-            display_name: builtins.str = ...,
+            name: _builtins.str = ...,
+            subject: _builtins.str = ...,
+            display_name: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["display_name", b"display_name", "name", b"name", "subject", b"subject"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["display_name", b"display_name", "name", b"name", "subject", b"subject"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CUSTOMERS_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    reason: builtins.str
+    CUSTOMERS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    @property
-    def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___EnrolCustomersRequest.Entry]:
+    @_builtins.property
+    def customers(self) -> _containers.RepeatedCompositeFieldContainer[Global___EnrolCustomersRequest.Entry]:
         """The customers to enrol: at least 1 and at most 100."""
 
     def _unary_response(self) -> EnrolCustomersResponse: ...
     def __init__(
         self,
         *,
-        customers: collections.abc.Iterable[Global___EnrolCustomersRequest.Entry] | None = ...,
-        reason: builtins.str = ...,
+        customers: _abc.Iterable[Global___EnrolCustomersRequest.Entry] | None = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["customers", b"customers", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customers", b"customers", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EnrolCustomersRequest: typing_extensions.TypeAlias = EnrolCustomersRequest
+Global___EnrolCustomersRequest: _TypeAlias = EnrolCustomersRequest  # noqa: Y015
 
-@typing.final
-class EnrolCustomersResponse(google.protobuf.message.Message):
+@_typing.final
+class EnrolCustomersResponse(_message.Message):
     """The response message of `EnrolCustomers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CUSTOMERS_FIELD_NUMBER: builtins.int
-    @property
-    def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Customer]:
+    CUSTOMERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def customers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Customer]:
         """The enrolled customers, in the order of the request."""
 
     def __init__(
         self,
         *,
-        customers: collections.abc.Iterable[Global___Customer] | None = ...,
+        customers: _abc.Iterable[Global___Customer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["customers", b"customers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customers", b"customers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EnrolCustomersResponse: typing_extensions.TypeAlias = EnrolCustomersResponse
+Global___EnrolCustomersResponse: _TypeAlias = EnrolCustomersResponse  # noqa: Y015
 
-@typing.final
-class RelinkCustomersRequest(google.protobuf.message.Message):
+@_typing.final
+class RelinkCustomersRequest(_message.Message):
     """The request message of `RelinkCustomers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Entry(google.protobuf.message.Message):
+    @_typing.final
+    class Entry(_message.Message):
         """One customer to link to a new subject."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        NAME_FIELD_NUMBER: builtins.int
-        OLD_SUBJECT_FIELD_NUMBER: builtins.int
-        SUBJECT_FIELD_NUMBER: builtins.int
-        name: builtins.str
+        NAME_FIELD_NUMBER: _builtins.int
+        OLD_SUBJECT_FIELD_NUMBER: _builtins.int
+        SUBJECT_FIELD_NUMBER: _builtins.int
+        name: _builtins.str
         """The customer's user name. Required."""
-        old_subject: builtins.str
+        old_subject: _builtins.str
         """The customer's current subject. Required. The gateway checks it so that an outdated list cannot undo a later
         change.
         """
-        subject: builtins.str
+        subject: _builtins.str
         """The new value that identifies the customer at the bank's OpenID Connect provider: 1 to 255 printable ASCII
         characters. Required.
         """
         def __init__(
             self,
             *,
-            name: builtins.str = ...,
-            old_subject: builtins.str = ...,
-            subject: builtins.str = ...,
+            name: _builtins.str = ...,
+            old_subject: _builtins.str = ...,
+            subject: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["name", b"name", "old_subject", b"old_subject", "subject", b"subject"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "old_subject", b"old_subject", "subject", b"subject"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CUSTOMERS_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    reason: builtins.str
+    CUSTOMERS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
-    @property
-    def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RelinkCustomersRequest.Entry]:
+    @_builtins.property
+    def customers(self) -> _containers.RepeatedCompositeFieldContainer[Global___RelinkCustomersRequest.Entry]:
         """The customers to relink: at least 1 and at most 100."""
 
     def _unary_response(self) -> RelinkCustomersResponse: ...
     def __init__(
         self,
         *,
-        customers: collections.abc.Iterable[Global___RelinkCustomersRequest.Entry] | None = ...,
-        reason: builtins.str = ...,
+        customers: _abc.Iterable[Global___RelinkCustomersRequest.Entry] | None = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["customers", b"customers", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customers", b"customers", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RelinkCustomersRequest: typing_extensions.TypeAlias = RelinkCustomersRequest
+Global___RelinkCustomersRequest: _TypeAlias = RelinkCustomersRequest  # noqa: Y015
 
-@typing.final
-class RelinkCustomersResponse(google.protobuf.message.Message):
+@_typing.final
+class RelinkCustomersResponse(_message.Message):
     """The response message of `RelinkCustomers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CUSTOMERS_FIELD_NUMBER: builtins.int
-    @property
-    def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Customer]:
+    CUSTOMERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def customers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Customer]:
         """The customers after the change, in the order of the request."""
 
     def __init__(
         self,
         *,
-        customers: collections.abc.Iterable[Global___Customer] | None = ...,
+        customers: _abc.Iterable[Global___Customer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["customers", b"customers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customers", b"customers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RelinkCustomersResponse: typing_extensions.TypeAlias = RelinkCustomersResponse
+Global___RelinkCustomersResponse: _TypeAlias = RelinkCustomersResponse  # noqa: Y015
 
-@typing.final
-class RemoveCustomerRequest(google.protobuf.message.Message):
+@_typing.final
+class RemoveCustomerRequest(_message.Message):
     """The request message of `RemoveCustomer`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The user name of the customer to remove. Required."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for this change, which is recorded permanently: up to 140 characters on one line. Required."""
     def _unary_response(self) -> RemoveCustomerResponse: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        reason: builtins.str = ...,
+        name: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RemoveCustomerRequest: typing_extensions.TypeAlias = RemoveCustomerRequest
+Global___RemoveCustomerRequest: _TypeAlias = RemoveCustomerRequest  # noqa: Y015
 
-@typing.final
-class RemoveCustomerResponse(google.protobuf.message.Message):
+@_typing.final
+class RemoveCustomerResponse(_message.Message):
     """The response message of `RemoveCustomer`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CUSTOMER_FIELD_NUMBER: builtins.int
-    @property
+    CUSTOMER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def customer(self) -> Global___Customer:
         """The customer after the removal."""
 
@@ -276,55 +307,66 @@ class RemoveCustomerResponse(google.protobuf.message.Message):
         *,
         customer: Global___Customer | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["customer", b"customer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["customer", b"customer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["customer", b"customer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customer", b"customer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RemoveCustomerResponse: typing_extensions.TypeAlias = RemoveCustomerResponse
+Global___RemoveCustomerResponse: _TypeAlias = RemoveCustomerResponse  # noqa: Y015
 
-@typing.final
-class ListCustomersRequest(google.protobuf.message.Message):
+@_typing.final
+class ListCustomersRequest(_message.Message):
     """The request message of `ListCustomers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The maximum number of customers to return. The default and the maximum are both 500."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     def _unary_response(self) -> ListCustomersResponse: ...
     def _paged_response(self) -> ListCustomersResponse: ...
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListCustomersRequest: typing_extensions.TypeAlias = ListCustomersRequest
+Global___ListCustomersRequest: _TypeAlias = ListCustomersRequest  # noqa: Y015
 
-@typing.final
-class ListCustomersResponse(google.protobuf.message.Message):
+@_typing.final
+class ListCustomersResponse(_message.Message):
     """The response message of `ListCustomers`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CUSTOMERS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    CUSTOMERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def customers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Customer]:
+    @_builtins.property
+    def customers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Customer]:
         """The customers on this page, ordered by name."""
 
     def __init__(
         self,
         *,
-        customers: collections.abc.Iterable[Global___Customer] | None = ...,
-        next_page_token: builtins.str = ...,
+        customers: _abc.Iterable[Global___Customer] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["customers", b"customers", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customers", b"customers", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListCustomersResponse: typing_extensions.TypeAlias = ListCustomersResponse
+Global___ListCustomersResponse: _TypeAlias = ListCustomersResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import customer_pb2 as interbank_dot_v1_dot_customer__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/customer_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/customer_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CustomerServiceStub(object):
+class CustomerServiceStub:
     """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
 
     The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
@@ -63,7 +63,7 @@ class CustomerServiceStub(object):
                 _registered_method=True)
 
 
-class CustomerServiceServicer(object):
+class CustomerServiceServicer:
     """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
 
     The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
@@ -157,7 +157,7 @@ def add_CustomerServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CustomerService(object):
+class CustomerService:
     """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
 
     The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not

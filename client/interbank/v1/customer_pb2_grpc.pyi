@@ -5,93 +5,30 @@ The API with which a bank enrols its own customers as users of the cluster. Thes
 bank's OpenID Connect provider (see `OidcService`).
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.customer_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import customer_pb2 as _customer_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_CustomerServiceEnrolCustomersType = typing_extensions.TypeVar(
-    '_CustomerServiceEnrolCustomersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.EnrolCustomersRequest,
-        interbank.v1.customer_pb2.EnrolCustomersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.EnrolCustomersRequest,
-        interbank.v1.customer_pb2.EnrolCustomersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.EnrolCustomersRequest,
-        interbank.v1.customer_pb2.EnrolCustomersResponse,
-    ],
-)
 
-_CustomerServiceRelinkCustomersType = typing_extensions.TypeVar(
-    '_CustomerServiceRelinkCustomersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RelinkCustomersRequest,
-        interbank.v1.customer_pb2.RelinkCustomersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RelinkCustomersRequest,
-        interbank.v1.customer_pb2.RelinkCustomersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RelinkCustomersRequest,
-        interbank.v1.customer_pb2.RelinkCustomersResponse,
-    ],
-)
-
-_CustomerServiceRemoveCustomerType = typing_extensions.TypeVar(
-    '_CustomerServiceRemoveCustomerType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RemoveCustomerRequest,
-        interbank.v1.customer_pb2.RemoveCustomerResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RemoveCustomerRequest,
-        interbank.v1.customer_pb2.RemoveCustomerResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RemoveCustomerRequest,
-        interbank.v1.customer_pb2.RemoveCustomerResponse,
-    ],
-)
-
-_CustomerServiceListCustomersType = typing_extensions.TypeVar(
-    '_CustomerServiceListCustomersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.ListCustomersRequest,
-        interbank.v1.customer_pb2.ListCustomersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.ListCustomersRequest,
-        interbank.v1.customer_pb2.ListCustomersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.ListCustomersRequest,
-        interbank.v1.customer_pb2.ListCustomersResponse,
-    ],
-)
-
-class CustomerServiceStub(typing.Generic[_CustomerServiceEnrolCustomersType, _CustomerServiceRelinkCustomersType, _CustomerServiceRemoveCustomerType, _CustomerServiceListCustomersType]):
+class CustomerServiceStub:
     """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
 
     The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
@@ -101,47 +38,11 @@ class CustomerServiceStub(typing.Generic[_CustomerServiceEnrolCustomersType, _Cu
     chain and audit log. Every call is safe to retry.
     """
 
-    @typing.overload
-    def __init__(self: CustomerServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.EnrolCustomersRequest,
-            interbank.v1.customer_pb2.EnrolCustomersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.RelinkCustomersRequest,
-            interbank.v1.customer_pb2.RelinkCustomersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.RemoveCustomerRequest,
-            interbank.v1.customer_pb2.RemoveCustomerResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.ListCustomersRequest,
-            interbank.v1.customer_pb2.ListCustomersResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: CustomerServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.EnrolCustomersRequest,
-            interbank.v1.customer_pb2.EnrolCustomersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.RelinkCustomersRequest,
-            interbank.v1.customer_pb2.RelinkCustomersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.RemoveCustomerRequest,
-            interbank.v1.customer_pb2.RemoveCustomerResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.customer_pb2.ListCustomersRequest,
-            interbank.v1.customer_pb2.ListCustomersResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    EnrolCustomers: _CustomerServiceEnrolCustomersType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> CustomerServiceAsyncStub: ...
+    EnrolCustomers: _grpc.UnaryUnaryMultiCallable[_customer_pb2.EnrolCustomersRequest, _customer_pb2.EnrolCustomersResponse]
     """Enrols a batch of customers, and opens an empty account at the bank for each of them. The call is atomic: if
     one customer is rejected, none is enrolled. Enrolling a customer that the bank removed earlier reinstates that
     customer. To change a customer's subject, use `RelinkCustomers`.
@@ -154,8 +55,7 @@ class CustomerServiceStub(typing.Generic[_CustomerServiceEnrolCustomersType, _Cu
     - `RESOURCE_EXHAUSTED`: the bank exceeded its rate limit of 10 customers per second after an initial burst of
       1,000, or it still has 100 accounts to open from earlier calls.
     """
-
-    RelinkCustomers: _CustomerServiceRelinkCustomersType
+    RelinkCustomers: _grpc.UnaryUnaryMultiCallable[_customer_pb2.RelinkCustomersRequest, _customer_pb2.RelinkCustomersResponse]
     """Links a batch of customers to new subjects, under the provider's current issuer and subject claim. The call is
     atomic: if one customer is rejected, none is changed.
 
@@ -169,39 +69,19 @@ class CustomerServiceStub(typing.Generic[_CustomerServiceEnrolCustomersType, _Cu
       already taken, or a customer is a merchant and has not first been disabled by an operator.
     - `RESOURCE_EXHAUSTED`: the bank exceeded the rate limit that this call shares with `EnrolCustomers`.
     """
-
-    RemoveCustomer: _CustomerServiceRemoveCustomerType
+    RemoveCustomer: _grpc.UnaryUnaryMultiCallable[_customer_pb2.RemoveCustomerRequest, _customer_pb2.RemoveCustomerResponse]
     """Prevents a customer from logging in, revokes their sessions and API keys, and suspends their webhook
     endpoints. The customer's account can still receive money.
 
     The call fails with `NOT_FOUND` if this bank has not enrolled a customer with that name.
     """
-
-    ListCustomers: _CustomerServiceListCustomersType
+    ListCustomers: _grpc.UnaryUnaryMultiCallable[_customer_pb2.ListCustomersRequest, _customer_pb2.ListCustomersResponse]
     """Returns a page of the customers that the bank has enrolled, including removed and disabled customers, ordered
     by name.
     """
 
-CustomerServiceAsyncStub: typing_extensions.TypeAlias = CustomerServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.EnrolCustomersRequest,
-        interbank.v1.customer_pb2.EnrolCustomersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RelinkCustomersRequest,
-        interbank.v1.customer_pb2.RelinkCustomersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.RemoveCustomerRequest,
-        interbank.v1.customer_pb2.RemoveCustomerResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.customer_pb2.ListCustomersRequest,
-        interbank.v1.customer_pb2.ListCustomersResponse,
-    ],
-]
-
-class CustomerServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class CustomerServiceAsyncStub(CustomerServiceStub):
     """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
 
     The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
@@ -211,12 +91,61 @@ class CustomerServiceServicer(metaclass=abc.ABCMeta):
     chain and audit log. Every call is safe to retry.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    EnrolCustomers: _aio.UnaryUnaryMultiCallable[_customer_pb2.EnrolCustomersRequest, _customer_pb2.EnrolCustomersResponse]  # type: ignore[assignment]
+    """Enrols a batch of customers, and opens an empty account at the bank for each of them. The call is atomic: if
+    one customer is rejected, none is enrolled. Enrolling a customer that the bank removed earlier reinstates that
+    customer. To change a customer's subject, use `RelinkCustomers`.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the batch is empty, is too large, or contains an invalid or repeated name or subject.
+    - `FAILED_PRECONDITION`: a name or a subject is already taken, the bank has no OpenID Connect provider, or the
+      bank would exceed its limit of 100,000 names.
+    - `RESOURCE_EXHAUSTED`: the bank exceeded its rate limit of 10 customers per second after an initial burst of
+      1,000, or it still has 100 accounts to open from earlier calls.
+    """
+    RelinkCustomers: _aio.UnaryUnaryMultiCallable[_customer_pb2.RelinkCustomersRequest, _customer_pb2.RelinkCustomersResponse]  # type: ignore[assignment]
+    """Links a batch of customers to new subjects, under the provider's current issuer and subject claim. The call is
+    atomic: if one customer is rejected, none is changed.
+
+    Relinking revokes a customer's sessions and API keys, and suspends their webhook endpoints. Their mandates
+    stay active. A removed or disabled customer remains removed or disabled.
+
+    Errors:
+
+    - `NOT_FOUND`: this bank has not enrolled a customer with one of the names.
+    - `FAILED_PRECONDITION`: a customer's current subject is neither the old nor the new subject, a new subject is
+      already taken, or a customer is a merchant and has not first been disabled by an operator.
+    - `RESOURCE_EXHAUSTED`: the bank exceeded the rate limit that this call shares with `EnrolCustomers`.
+    """
+    RemoveCustomer: _aio.UnaryUnaryMultiCallable[_customer_pb2.RemoveCustomerRequest, _customer_pb2.RemoveCustomerResponse]  # type: ignore[assignment]
+    """Prevents a customer from logging in, revokes their sessions and API keys, and suspends their webhook
+    endpoints. The customer's account can still receive money.
+
+    The call fails with `NOT_FOUND` if this bank has not enrolled a customer with that name.
+    """
+    ListCustomers: _aio.UnaryUnaryMultiCallable[_customer_pb2.ListCustomersRequest, _customer_pb2.ListCustomersResponse]  # type: ignore[assignment]
+    """Returns a page of the customers that the bank has enrolled, including removed and disabled customers, ordered
+    by name.
+    """
+
+class CustomerServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets a bank enrol, relink, remove and list its own customers. The gateway serves it.
+
+    The caller's certificate identifies the bank. Every call fails with `PERMISSION_DENIED` if that bank is not
+    admitted to the cluster.
+
+    When a call returns, its change is durable, is in effect on all replicas, and is recorded in the gateway's hash
+    chain and audit log. Every call is safe to retry.
+    """
+
+    @_abc_1.abstractmethod
     def EnrolCustomers(
         self,
-        request: interbank.v1.customer_pb2.EnrolCustomersRequest,
+        request: _customer_pb2.EnrolCustomersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.customer_pb2.EnrolCustomersResponse, collections.abc.Awaitable[interbank.v1.customer_pb2.EnrolCustomersResponse]]:
+    ) -> _typing.Union[_customer_pb2.EnrolCustomersResponse, _abc.Awaitable[_customer_pb2.EnrolCustomersResponse]]:
         """Enrols a batch of customers, and opens an empty account at the bank for each of them. The call is atomic: if
         one customer is rejected, none is enrolled. Enrolling a customer that the bank removed earlier reinstates that
         customer. To change a customer's subject, use `RelinkCustomers`.
@@ -230,12 +159,12 @@ class CustomerServiceServicer(metaclass=abc.ABCMeta):
           1,000, or it still has 100 accounts to open from earlier calls.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RelinkCustomers(
         self,
-        request: interbank.v1.customer_pb2.RelinkCustomersRequest,
+        request: _customer_pb2.RelinkCustomersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.customer_pb2.RelinkCustomersResponse, collections.abc.Awaitable[interbank.v1.customer_pb2.RelinkCustomersResponse]]:
+    ) -> _typing.Union[_customer_pb2.RelinkCustomersResponse, _abc.Awaitable[_customer_pb2.RelinkCustomersResponse]]:
         """Links a batch of customers to new subjects, under the provider's current issuer and subject claim. The call is
         atomic: if one customer is rejected, none is changed.
 
@@ -250,26 +179,26 @@ class CustomerServiceServicer(metaclass=abc.ABCMeta):
         - `RESOURCE_EXHAUSTED`: the bank exceeded the rate limit that this call shares with `EnrolCustomers`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RemoveCustomer(
         self,
-        request: interbank.v1.customer_pb2.RemoveCustomerRequest,
+        request: _customer_pb2.RemoveCustomerRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.customer_pb2.RemoveCustomerResponse, collections.abc.Awaitable[interbank.v1.customer_pb2.RemoveCustomerResponse]]:
+    ) -> _typing.Union[_customer_pb2.RemoveCustomerResponse, _abc.Awaitable[_customer_pb2.RemoveCustomerResponse]]:
         """Prevents a customer from logging in, revokes their sessions and API keys, and suspends their webhook
         endpoints. The customer's account can still receive money.
 
         The call fails with `NOT_FOUND` if this bank has not enrolled a customer with that name.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListCustomers(
         self,
-        request: interbank.v1.customer_pb2.ListCustomersRequest,
+        request: _customer_pb2.ListCustomersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.customer_pb2.ListCustomersResponse, collections.abc.Awaitable[interbank.v1.customer_pb2.ListCustomersResponse]]:
+    ) -> _typing.Union[_customer_pb2.ListCustomersResponse, _abc.Awaitable[_customer_pb2.ListCustomersResponse]]:
         """Returns a page of the customers that the bank has enrolled, including removed and disabled customers, ordered
         by name.
         """
 
-def add_CustomerServiceServicer_to_server(servicer: CustomerServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_CustomerServiceServicer_to_server(servicer: CustomerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,99 +8,114 @@ of `protobuf`. The nodes send the standard `google.rpc` types, and clients in ot
 types.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.any_pb2
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.message
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import any_pb2 as _any_pb2
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class Status(google.protobuf.message.Message):
+@_typing.final
+class Status(_message.Message):
     """The part of `google.rpc.Status` that contains the details of an error."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DETAILS_FIELD_NUMBER: builtins.int
-    @property
-    def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.any_pb2.Any]:
+    DETAILS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def details(self) -> _containers.RepeatedCompositeFieldContainer[_any_pb2.Any]:
         """The details of the error, such as a `google.rpc.BadRequest` or a `google.rpc.RetryInfo`."""
 
     def __init__(
         self,
         *,
-        details: collections.abc.Iterable[google.protobuf.any_pb2.Any] | None = ...,
+        details: _abc.Iterable[_any_pb2.Any] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["details", b"details"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["details", b"details"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Status: typing_extensions.TypeAlias = Status
+Global___Status: _TypeAlias = Status  # noqa: Y015
 
-@typing.final
-class RetryInfo(google.protobuf.message.Message):
+@_typing.final
+class RetryInfo(_message.Message):
     """A copy of `google.rpc.RetryInfo`, which tells a client when to retry a failed call."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RETRY_DELAY_FIELD_NUMBER: builtins.int
-    @property
-    def retry_delay(self) -> google.protobuf.duration_pb2.Duration:
+    RETRY_DELAY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def retry_delay(self) -> _duration_pb2.Duration:
         """The minimum time to wait before retrying the call."""
 
     def __init__(
         self,
         *,
-        retry_delay: google.protobuf.duration_pb2.Duration | None = ...,
+        retry_delay: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["retry_delay", b"retry_delay"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["retry_delay", b"retry_delay"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["retry_delay", b"retry_delay"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["retry_delay", b"retry_delay"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RetryInfo: typing_extensions.TypeAlias = RetryInfo
+Global___RetryInfo: _TypeAlias = RetryInfo  # noqa: Y015
 
-@typing.final
-class BadRequest(google.protobuf.message.Message):
+@_typing.final
+class BadRequest(_message.Message):
     """A copy of `google.rpc.BadRequest`, which lists the problems in a rejected request."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIELD_VIOLATIONS_FIELD_NUMBER: builtins.int
-    @property
-    def field_violations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.FieldViolation]:
+    FIELD_VIOLATIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def field_violations(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.FieldViolation]:
         """The request fields that caused the error, each with a description of the problem."""
 
     def __init__(
         self,
         *,
-        field_violations: collections.abc.Iterable[interbank.v1.payment_pb2.FieldViolation] | None = ...,
+        field_violations: _abc.Iterable[_payment_pb2.FieldViolation] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["field_violations", b"field_violations"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["field_violations", b"field_violations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BadRequest: typing_extensions.TypeAlias = BadRequest
+Global___BadRequest: _TypeAlias = BadRequest  # noqa: Y015
 
-@typing.final
-class ErrorInfo(google.protobuf.message.Message):
+@_typing.final
+class ErrorInfo(_message.Message):
     """The part of `google.rpc.ErrorInfo` that identifies the cause of an error."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REASON_FIELD_NUMBER: builtins.int
-    reason: builtins.str
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
     """A stable code for the cause of the error, such as `WRONG_CREDENTIALS`."""
     def __init__(
         self,
         *,
-        reason: builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ErrorInfo: typing_extensions.TypeAlias = ErrorInfo
+Global___ErrorInfo: _TypeAlias = ErrorInfo  # noqa: Y015

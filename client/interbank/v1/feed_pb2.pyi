@@ -11,26 +11,26 @@ automatically after a failover, the client would receive the first messages twic
 `UNAVAILABLE` instead, and the client must call again.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.checkout_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import checkout_pb2 as _checkout_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class Event(google.protobuf.message.Message):
+@_typing.final
+class Event(_message.Message):
     """An immutable record that a transaction was committed or declined. A user's feed contains events for every
     transaction that the user ordered, and for every committed transaction in which the user is the payer or the
     payee.
@@ -39,77 +39,80 @@ class Event(google.protobuf.message.Message):
     `mandate.created` if a mandate was granted, and `payment_request.paid`, which only the merchant receives.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVENT_ID_FIELD_NUMBER: builtins.int
-    TYPE_FIELD_NUMBER: builtins.int
-    PAYMENT_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
-    MANDATE_FIELD_NUMBER: builtins.int
-    event_id: builtins.str
+    EVENT_ID_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    PAYMENT_REQUEST_FIELD_NUMBER: _builtins.int
+    MANDATE_FIELD_NUMBER: _builtins.int
+    event_id: _builtins.str
     """The ID of the event, which is unique among the events of all users."""
-    type: builtins.str
+    type: _builtins.str
     """The type of the event, which is one of the following:
 
     - The kind and outcome of a transaction, such as `payment.committed` or `refund.declined`.
     - `payment_request.created`, `payment_request.paid`, `payment_request.cancelled` or `payment_request.expired`.
     - `mandate.created` or `mandate.revoked`.
     """
-    cursor: builtins.str
+    cursor: _builtins.str
     """The cursor to pass as `after` in order to continue reading after this event."""
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The transaction that caused the event. It is always set. In `mandate.created` and `payment_request.paid`
         events its amount is 0, because the payment's own event already reports the amount.
         """
 
-    @property
-    def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+    @_builtins.property
+    def payment_request(self) -> _checkout_pb2.PaymentRequest:
         """The payment request as it was when the event occurred. It is set only for the `payment_request.*` types."""
 
-    @property
-    def mandate(self) -> interbank.v1.checkout_pb2.Mandate:
+    @_builtins.property
+    def mandate(self) -> _checkout_pb2.Mandate:
         """The mandate as it was when the event occurred. It is set only for `mandate.created` and `mandate.revoked`."""
 
     def __init__(
         self,
         *,
-        event_id: builtins.str = ...,
-        type: builtins.str = ...,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        cursor: builtins.str = ...,
-        payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
-        mandate: interbank.v1.checkout_pb2.Mandate | None = ...,
+        event_id: _builtins.str = ...,
+        type: _builtins.str = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        cursor: _builtins.str = ...,
+        payment_request: _checkout_pb2.PaymentRequest | None = ...,
+        mandate: _checkout_pb2.Mandate | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["mandate", b"mandate", "payment", b"payment", "payment_request", b"payment_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "event_id", b"event_id", "mandate", b"mandate", "payment", b"payment", "payment_request", b"payment_request", "type", b"type"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mandate", b"mandate", "payment", b"payment", "payment_request", b"payment_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "event_id", b"event_id", "mandate", b"mandate", "payment", b"payment", "payment_request", b"payment_request", "type", b"type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Event: typing_extensions.TypeAlias = Event
+Global___Event: _TypeAlias = Event  # noqa: Y015
 
-@typing.final
-class ListEventsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListEventsRequest(_message.Message):
     """The request message of `ListEvents`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    TYPES_FIELD_NUMBER: builtins.int
-    after: builtins.str
+    AFTER_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    TYPES_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
     """The position in the feed after which to start. Pass a cursor from an earlier response, the word `now` to skip
     all existing events, or an empty string to start at the beginning. The call fails with `INVALID_ARGUMENT` if
     the cursor belongs to another user, or if its event was lost in a recovery of the gateway.
     """
-    page_size: builtins.int
+    page_size: _builtins.int
     """The maximum number of events to return. The default is 100, and values above 500 are treated as 500."""
-    user: builtins.str
+    user: _builtins.str
     """The user whose events to list. A customer can leave it empty, and cannot specify another user. An auditor must
     set it.
     """
-    @property
-    def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def types(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The event types to return, such as `payment.committed`. If the list is empty, events of all types are
         returned.
 
@@ -121,59 +124,67 @@ class ListEventsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        after: builtins.str = ...,
-        page_size: builtins.int = ...,
-        user: builtins.str = ...,
-        types: collections.abc.Iterable[builtins.str] | None = ...,
+        after: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        user: _builtins.str = ...,
+        types: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "page_size", b"page_size", "types", b"types", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "types", b"types", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListEventsRequest: typing_extensions.TypeAlias = ListEventsRequest
+Global___ListEventsRequest: _TypeAlias = ListEventsRequest  # noqa: Y015
 
-@typing.final
-class ListEventsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListEventsResponse(_message.Message):
     """The response message of `ListEvents`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVENTS_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    HAS_MORE_FIELD_NUMBER: builtins.int
-    cursor: builtins.str
+    EVENTS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.str
     """The cursor to pass as `after` in order to request the next page. It is never empty, so you can also use it to
     poll for new events.
     """
-    has_more: builtins.bool
+    has_more: _builtins.bool
     """True if more events of the requested types may already exist. In that case, this page is full."""
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Event]:
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]:
         """The events on this page, oldest first."""
 
     def __init__(
         self,
         *,
-        events: collections.abc.Iterable[Global___Event] | None = ...,
-        cursor: builtins.str = ...,
-        has_more: builtins.bool = ...,
+        events: _abc.Iterable[Global___Event] | None = ...,
+        cursor: _builtins.str = ...,
+        has_more: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "events", b"events", "has_more", b"has_more"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "events", b"events", "has_more", b"has_more"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListEventsResponse: typing_extensions.TypeAlias = ListEventsResponse
+Global___ListEventsResponse: _TypeAlias = ListEventsResponse  # noqa: Y015
 
-@typing.final
-class WatchEventsRequest(google.protobuf.message.Message):
+@_typing.final
+class WatchEventsRequest(_message.Message):
     """The request message of `WatchEvents`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    after: builtins.str
+    AFTER_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
     """The position in the feed after which to start. Pass a cursor from an earlier response, the word `now` to skip
     all existing events, or an empty string to start at the beginning. The call fails with `INVALID_ARGUMENT` if
     the cursor belongs to another user, or if its event was lost in a recovery of the gateway.
     """
-    user: builtins.str
+    user: _builtins.str
     """The user whose events to stream. A customer can leave it empty, and cannot specify another user. An auditor
     must set it.
     """
@@ -181,136 +192,152 @@ class WatchEventsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        after: builtins.str = ...,
-        user: builtins.str = ...,
+        after: _builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchEventsRequest: typing_extensions.TypeAlias = WatchEventsRequest
+Global___WatchEventsRequest: _TypeAlias = WatchEventsRequest  # noqa: Y015
 
-@typing.final
-class WatchEventsResponse(google.protobuf.message.Message):
+@_typing.final
+class WatchEventsResponse(_message.Message):
     """A batch of events on a `WatchEvents` stream."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVENTS_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    cursor: builtins.str
+    EVENTS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.str
     """The cursor to pass as `after` in order to resume the stream after this message. It is never empty."""
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Event]:
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]:
         """The next events, oldest first. The list can be empty in the first message of a stream."""
 
     def __init__(
         self,
         *,
-        events: collections.abc.Iterable[Global___Event] | None = ...,
-        cursor: builtins.str = ...,
+        events: _abc.Iterable[Global___Event] | None = ...,
+        cursor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "events", b"events"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "events", b"events"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchEventsResponse: typing_extensions.TypeAlias = WatchEventsResponse
+Global___WatchEventsResponse: _TypeAlias = WatchEventsResponse  # noqa: Y015
 
-@typing.final
-class WatchUserEventsRequest(google.protobuf.message.Message):
+@_typing.final
+class WatchUserEventsRequest(_message.Message):
     """The request message of `WatchUserEvents`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    after: builtins.str
+    AFTER_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
     """The position in the feed after which to start. Pass a cursor from an earlier response, the word `now` to skip
     all existing events, or an empty string to start at the beginning. The call fails with `INVALID_ARGUMENT` if
     the cursor belongs to another user, or if its event was lost in a recovery of the gateway.
     """
-    user: builtins.str
+    user: _builtins.str
     """The user whose events to stream. Required."""
     def _streamed_response(self) -> WatchUserEventsResponse: ...
     def __init__(
         self,
         *,
-        after: builtins.str = ...,
-        user: builtins.str = ...,
+        after: _builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchUserEventsRequest: typing_extensions.TypeAlias = WatchUserEventsRequest
+Global___WatchUserEventsRequest: _TypeAlias = WatchUserEventsRequest  # noqa: Y015
 
-@typing.final
-class WatchUserEventsResponse(google.protobuf.message.Message):
+@_typing.final
+class WatchUserEventsResponse(_message.Message):
     """A batch of events on a `WatchUserEvents` stream."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVENTS_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    cursor: builtins.str
+    EVENTS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.str
     """The cursor to pass as `after` in order to resume the stream after this message. It is never empty."""
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Event]:
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event]:
         """The next events, oldest first. The list can be empty in the first message of a stream."""
 
     def __init__(
         self,
         *,
-        events: collections.abc.Iterable[Global___Event] | None = ...,
-        cursor: builtins.str = ...,
+        events: _abc.Iterable[Global___Event] | None = ...,
+        cursor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "events", b"events"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "events", b"events"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchUserEventsResponse: typing_extensions.TypeAlias = WatchUserEventsResponse
+Global___WatchUserEventsResponse: _TypeAlias = WatchUserEventsResponse  # noqa: Y015
 
-@typing.final
-class GetStatementsRequest(google.protobuf.message.Message):
+@_typing.final
+class GetStatementsRequest(_message.Message):
     """The request message of `GetStatements`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIRST_DATE_FIELD_NUMBER: builtins.int
-    LAST_DATE_FIELD_NUMBER: builtins.int
-    TIME_ZONE_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    INCLUDE_OWN_LEDGERS_FIELD_NUMBER: builtins.int
-    OWN_LEDGERS_LAST_FIELD_NUMBER: builtins.int
-    MOVEMENT_LIMIT_FIELD_NUMBER: builtins.int
-    INCLUDE_PERSON_NAMES_FIELD_NUMBER: builtins.int
-    first_date: builtins.str
+    FIRST_DATE_FIELD_NUMBER: _builtins.int
+    LAST_DATE_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    INCLUDE_OWN_LEDGERS_FIELD_NUMBER: _builtins.int
+    OWN_LEDGERS_LAST_FIELD_NUMBER: _builtins.int
+    MOVEMENT_LIMIT_FIELD_NUMBER: _builtins.int
+    INCLUDE_PERSON_NAMES_FIELD_NUMBER: _builtins.int
+    first_date: _builtins.str
     """The first day of the statement period, written as `2026-04-01`. Set both `first_date` and `last_date`, or
     leave both empty for the current month.
     """
-    last_date: builtins.str
+    last_date: _builtins.str
     """The last day that the statement period includes, written as `2026-04-30`. Set both `first_date` and
     `last_date`, or leave both empty for the current month.
     """
-    time_zone: builtins.str
+    time_zone: _builtins.str
     """The IANA time zone in which the dates are interpreted, such as `Asia/Kolkata`. The default is the cluster's
     time zone.
     """
-    bank: builtins.str
+    bank: _builtins.str
     """The name of the bank whose statement to return. If it is empty, the statements of all the user's accounts are
     returned.
     """
-    user: builtins.str
+    user: _builtins.str
     """The user whose statements to return. A customer can leave it empty, and cannot specify another user. An
     auditor must set it.
     """
-    include_own_ledgers: builtins.bool
+    include_own_ledgers: _builtins.bool
     """Set this to true if the caller can handle statements without balances (see
     `GetStatementsResponse.has_own_ledger`). If it is false, accounts at banks that keep their own ledger are
     omitted, and the call fails with `INVALID_ARGUMENT` if no other account remains.
     """
-    own_ledgers_last: builtins.bool
+    own_ledgers_last: _builtins.bool
     """If true, accounts at banks that keep their own ledger are sent after all other accounts. By default, the
     accounts are ordered by bank name.
     """
-    movement_limit: builtins.int
+    movement_limit: _builtins.int
     """The maximum number of movements to send for each account. If it is 0, all movements are sent. Each account's
     summary covers the whole period regardless of this limit.
     """
-    include_person_names: builtins.bool
+    include_person_names: _builtins.bool
     """If true, `counterparty_name` contains the shortened display name of a person who has one. Only the web console
     may set it.
     """
@@ -318,22 +345,26 @@ class GetStatementsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        first_date: builtins.str = ...,
-        last_date: builtins.str = ...,
-        time_zone: builtins.str = ...,
-        bank: builtins.str = ...,
-        user: builtins.str = ...,
-        include_own_ledgers: builtins.bool = ...,
-        own_ledgers_last: builtins.bool = ...,
-        movement_limit: builtins.int = ...,
-        include_person_names: builtins.bool = ...,
+        first_date: _builtins.str = ...,
+        last_date: _builtins.str = ...,
+        time_zone: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        user: _builtins.str = ...,
+        include_own_ledgers: _builtins.bool = ...,
+        own_ledgers_last: _builtins.bool = ...,
+        movement_limit: _builtins.int = ...,
+        include_person_names: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "include_person_names", b"include_person_names", "last_date", b"last_date", "movement_limit", b"movement_limit", "own_ledgers_last", b"own_ledgers_last", "time_zone", b"time_zone", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "first_date", b"first_date", "include_own_ledgers", b"include_own_ledgers", "include_person_names", b"include_person_names", "last_date", b"last_date", "movement_limit", b"movement_limit", "own_ledgers_last", b"own_ledgers_last", "time_zone", b"time_zone", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetStatementsRequest: typing_extensions.TypeAlias = GetStatementsRequest
+Global___GetStatementsRequest: _TypeAlias = GetStatementsRequest  # noqa: Y015
 
-@typing.final
-class GetStatementsResponse(google.protobuf.message.Message):
+@_typing.final
+class GetStatementsResponse(_message.Message):
     """One part of an account's statement. The opening balance of each part equals the closing balance of the account's
     previous part.
 
@@ -341,295 +372,315 @@ class GetStatementsResponse(google.protobuf.message.Message):
     follow, one account after another, in the same order.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    TIME_ZONE_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    END_FIELD_NUMBER: builtins.int
-    OPENING_MINOR_FIELD_NUMBER: builtins.int
-    MOVEMENTS_FIELD_NUMBER: builtins.int
-    CLOSING_MINOR_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    BIC_FIELD_NUMBER: builtins.int
-    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
-    SUMMARY_FIELD_NUMBER: builtins.int
-    OWNER_NAME_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    OPENING_MINOR_FIELD_NUMBER: _builtins.int
+    MOVEMENTS_FIELD_NUMBER: _builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    BIC_FIELD_NUMBER: _builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    OWNER_NAME_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account that this part belongs to, written `user@BANK`."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the account, as an ISO 4217 code such as `INR`."""
-    time_zone: builtins.str
+    time_zone: _builtins.str
     """The IANA time zone in which the statement's dates were interpreted."""
-    opening_minor: builtins.int
+    opening_minor: _builtins.int
     """The account's balance before the first movement in this part, in minor units (paise for INR). It is not set if
     `has_own_ledger` is true.
     """
-    closing_minor: builtins.int
+    closing_minor: _builtins.int
     """The account's balance after the last movement in this part, in minor units. It is not set if `has_own_ledger`
     is true.
     """
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN of the account. It is empty if the account has none."""
-    bic: builtins.str
+    bic: _builtins.str
     """The BIC of the account's bank. It is empty if the bank has none."""
-    has_own_ledger: builtins.bool
+    has_own_ledger: _builtins.bool
     """True if the account's bank keeps its own ledger. The gateway then knows only the movements that passed through
     it, so the statement contains no opening, closing or running balances.
     """
-    owner_name: builtins.str
+    owner_name: _builtins.str
     """The registered merchant name of the account's owner. It is empty if the owner is not a merchant."""
-    @property
-    def start(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def start(self) -> _timestamp_pb2.Timestamp:
         """The start of the whole statement period, inclusive."""
 
-    @property
-    def end(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def end(self) -> _timestamp_pb2.Timestamp:
         """The end of the whole statement period, exclusive."""
 
-    @property
-    def movements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Movement]:
+    @_builtins.property
+    def movements(self) -> _containers.RepeatedCompositeFieldContainer[Global___Movement]:
         """The movements in this part, oldest first."""
 
-    @property
+    @_builtins.property
     def summary(self) -> Global___StatementSummary:
         """The totals of the account's whole statement. It is set only in the first part of each account."""
 
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        currency: builtins.str = ...,
-        time_zone: builtins.str = ...,
-        start: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        end: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        opening_minor: builtins.int = ...,
-        movements: collections.abc.Iterable[Global___Movement] | None = ...,
-        closing_minor: builtins.int = ...,
-        iban: builtins.str = ...,
-        bic: builtins.str = ...,
-        has_own_ledger: builtins.bool = ...,
+        account: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        time_zone: _builtins.str = ...,
+        start: _timestamp_pb2.Timestamp | None = ...,
+        end: _timestamp_pb2.Timestamp | None = ...,
+        opening_minor: _builtins.int = ...,
+        movements: _abc.Iterable[Global___Movement] | None = ...,
+        closing_minor: _builtins.int = ...,
+        iban: _builtins.str = ...,
+        bic: _builtins.str = ...,
+        has_own_ledger: _builtins.bool = ...,
         summary: Global___StatementSummary | None = ...,
-        owner_name: builtins.str = ...,
+        owner_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["end", b"end", "start", b"start", "summary", b"summary"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "has_own_ledger", b"has_own_ledger", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "owner_name", b"owner_name", "start", b"start", "summary", b"summary", "time_zone", b"time_zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start", "summary", b"summary"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "bic", b"bic", "closing_minor", b"closing_minor", "currency", b"currency", "end", b"end", "has_own_ledger", b"has_own_ledger", "iban", b"iban", "movements", b"movements", "opening_minor", b"opening_minor", "owner_name", b"owner_name", "start", b"start", "summary", b"summary", "time_zone", b"time_zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetStatementsResponse: typing_extensions.TypeAlias = GetStatementsResponse
+Global___GetStatementsResponse: _TypeAlias = GetStatementsResponse  # noqa: Y015
 
-@typing.final
-class StatementSummary(google.protobuf.message.Message):
+@_typing.final
+class StatementSummary(_message.Message):
     """The totals of one account's whole statement, which are sent before its movements."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_COUNT_FIELD_NUMBER: builtins.int
-    CLOSING_MINOR_FIELD_NUMBER: builtins.int
-    CREDIT_COUNT_FIELD_NUMBER: builtins.int
-    CREDIT_MINOR_FIELD_NUMBER: builtins.int
-    DEBIT_COUNT_FIELD_NUMBER: builtins.int
-    DEBIT_MINOR_FIELD_NUMBER: builtins.int
-    account_count: builtins.int
+    ACCOUNT_COUNT_FIELD_NUMBER: _builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: _builtins.int
+    CREDIT_COUNT_FIELD_NUMBER: _builtins.int
+    CREDIT_MINOR_FIELD_NUMBER: _builtins.int
+    DEBIT_COUNT_FIELD_NUMBER: _builtins.int
+    DEBIT_MINOR_FIELD_NUMBER: _builtins.int
+    account_count: _builtins.int
     """The number of accounts in the stream, which is also the number of summaries to expect."""
-    closing_minor: builtins.int
+    closing_minor: _builtins.int
     """The account's balance at the end of the period, in minor units (paise for INR). It is not set if the bank
     keeps its own ledger.
     """
-    credit_count: builtins.int
+    credit_count: _builtins.int
     """The number of credits to the account during the period."""
-    credit_minor: builtins.str
+    credit_minor: _builtins.str
     """The total of the credits during the period, in minor units. It is a decimal string without a sign, because the
     total can exceed 64 bits.
     """
-    debit_count: builtins.int
+    debit_count: _builtins.int
     """The number of debits from the account during the period."""
-    debit_minor: builtins.str
+    debit_minor: _builtins.str
     """The total of the debits during the period, in minor units. It is a decimal string without a sign, because the
     total can exceed 64 bits.
     """
     def __init__(
         self,
         *,
-        account_count: builtins.int = ...,
-        closing_minor: builtins.int = ...,
-        credit_count: builtins.int = ...,
-        credit_minor: builtins.str = ...,
-        debit_count: builtins.int = ...,
-        debit_minor: builtins.str = ...,
+        account_count: _builtins.int = ...,
+        closing_minor: _builtins.int = ...,
+        credit_count: _builtins.int = ...,
+        credit_minor: _builtins.str = ...,
+        debit_count: _builtins.int = ...,
+        debit_minor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account_count", b"account_count", "closing_minor", b"closing_minor", "credit_count", b"credit_count", "credit_minor", b"credit_minor", "debit_count", b"debit_count", "debit_minor", b"debit_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_count", b"account_count", "closing_minor", b"closing_minor", "credit_count", b"credit_count", "credit_minor", b"credit_minor", "debit_count", b"debit_count", "debit_minor", b"debit_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StatementSummary: typing_extensions.TypeAlias = StatementSummary
+Global___StatementSummary: _TypeAlias = StatementSummary  # noqa: Y015
 
-@typing.final
-class Movement(google.protobuf.message.Message):
+@_typing.final
+class Movement(_message.Message):
     """One line of a statement: a committed transaction that changed the account's posted balance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    CHANGE_MINOR_FIELD_NUMBER: builtins.int
-    BALANCE_MINOR_FIELD_NUMBER: builtins.int
-    COUNTERPARTY_IBAN_FIELD_NUMBER: builtins.int
-    COUNTERPARTY_BIC_FIELD_NUMBER: builtins.int
-    COUNTERPARTY_NAME_FIELD_NUMBER: builtins.int
-    change_minor: builtins.int
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    CHANGE_MINOR_FIELD_NUMBER: _builtins.int
+    BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    COUNTERPARTY_IBAN_FIELD_NUMBER: _builtins.int
+    COUNTERPARTY_BIC_FIELD_NUMBER: _builtins.int
+    COUNTERPARTY_NAME_FIELD_NUMBER: _builtins.int
+    change_minor: _builtins.int
     """The change to the balance, in minor units (paise for INR). It is positive for a credit and negative for a
     debit.
     """
-    balance_minor: builtins.int
+    balance_minor: _builtins.int
     """The account's balance after this movement, in minor units. It is not set if the bank keeps its own ledger."""
-    counterparty_iban: builtins.str
+    counterparty_iban: _builtins.str
     """The IBAN that is currently registered for the other party's account. It is empty if there is none."""
-    counterparty_bic: builtins.str
+    counterparty_bic: _builtins.str
     """The BIC that is currently registered for the other party's bank. It is empty if there is none."""
-    counterparty_name: builtins.str
+    counterparty_name: _builtins.str
     """The other party's current registered merchant name. It is empty if the other party is not a merchant,
     unless the request sets `include_person_names`.
     """
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The transaction that changed the balance."""
 
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        change_minor: builtins.int = ...,
-        balance_minor: builtins.int = ...,
-        counterparty_iban: builtins.str = ...,
-        counterparty_bic: builtins.str = ...,
-        counterparty_name: builtins.str = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        change_minor: _builtins.int = ...,
+        balance_minor: _builtins.int = ...,
+        counterparty_iban: _builtins.str = ...,
+        counterparty_bic: _builtins.str = ...,
+        counterparty_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["balance_minor", b"balance_minor", "change_minor", b"change_minor", "counterparty_bic", b"counterparty_bic", "counterparty_iban", b"counterparty_iban", "counterparty_name", b"counterparty_name", "payment", b"payment"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balance_minor", b"balance_minor", "change_minor", b"change_minor", "counterparty_bic", b"counterparty_bic", "counterparty_iban", b"counterparty_iban", "counterparty_name", b"counterparty_name", "payment", b"payment"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Movement: typing_extensions.TypeAlias = Movement
+Global___Movement: _TypeAlias = Movement  # noqa: Y015
 
-@typing.final
-class GetDailySalesRequest(google.protobuf.message.Message):
+@_typing.final
+class GetDailySalesRequest(_message.Message):
     """The request message of `GetDailySales`. If neither time is set, the period is the current day."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    START_TIME_FIELD_NUMBER: builtins.int
-    END_TIME_FIELD_NUMBER: builtins.int
-    @property
-    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    START_TIME_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
         """The start of the period, inclusive."""
 
-    @property
-    def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp:
         """The end of the period, exclusive. It requires `start_time`. If only the start is set, the period has no end."""
 
     def _unary_response(self) -> GetDailySalesResponse: ...
     def __init__(
         self,
         *,
-        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["end_time", b"end_time", "start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["end_time", b"end_time", "start_time", b"start_time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetDailySalesRequest: typing_extensions.TypeAlias = GetDailySalesRequest
+Global___GetDailySalesRequest: _TypeAlias = GetDailySalesRequest  # noqa: Y015
 
-@typing.final
-class GetDailySalesResponse(google.protobuf.message.Message):
+@_typing.final
+class GetDailySalesResponse(_message.Message):
     """The user's sales and refunds in a period. Transactions between the user's own accounts are not counted."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Takings(google.protobuf.message.Message):
+    @_typing.final
+    class Takings(_message.Message):
         """The sales and refunds of one till."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        TILL_ID_FIELD_NUMBER: builtins.int
-        TILL_NAME_FIELD_NUMBER: builtins.int
-        PAIRED_AT_FIELD_NUMBER: builtins.int
-        SALES_FIELD_NUMBER: builtins.int
-        REFUNDS_FIELD_NUMBER: builtins.int
-        till_id: builtins.str
+        TILL_ID_FIELD_NUMBER: _builtins.int
+        TILL_NAME_FIELD_NUMBER: _builtins.int
+        PAIRED_AT_FIELD_NUMBER: _builtins.int
+        SALES_FIELD_NUMBER: _builtins.int
+        REFUNDS_FIELD_NUMBER: _builtins.int
+        till_id: _builtins.str
         """The ID of the till's API key."""
-        till_name: builtins.str
+        till_name: _builtins.str
         """The name that the owner gave the till, even if it has been unpaired. Two tills can have the same name. It is
         empty if a recovery has lost the record of the till.
         """
-        @property
-        def paired_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        @_builtins.property
+        def paired_at(self) -> _timestamp_pb2.Timestamp:
             """When the till was paired. It is set whenever `till_name` is."""
 
-        @property
+        @_builtins.property
         def sales(self) -> Global___GetDailySalesResponse.Total:
             """The payments of the requests that the till created."""
 
-        @property
+        @_builtins.property
         def refunds(self) -> Global___GetDailySalesResponse.Total:
             """The refunds of the till's sales, regardless of who ordered the refund."""
 
         def __init__(
             self,
             *,
-            till_id: builtins.str = ...,
-            till_name: builtins.str = ...,
-            paired_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+            till_id: _builtins.str = ...,
+            till_name: _builtins.str = ...,
+            paired_at: _timestamp_pb2.Timestamp | None = ...,
             sales: Global___GetDailySalesResponse.Total | None = ...,
             refunds: Global___GetDailySalesResponse.Total | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["paired_at", b"paired_at", "refunds", b"refunds", "sales", b"sales"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["paired_at", b"paired_at", "refunds", b"refunds", "sales", b"sales", "till_id", b"till_id", "till_name", b"till_name"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["paired_at", b"paired_at", "refunds", b"refunds", "sales", b"sales"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["paired_at", b"paired_at", "refunds", b"refunds", "sales", b"sales", "till_id", b"till_id", "till_name", b"till_name"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class Total(google.protobuf.message.Message):
+    @_typing.final
+    class Total(_message.Message):
         """The number and total amount of a group of transactions."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        COUNT_FIELD_NUMBER: builtins.int
-        AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-        count: builtins.int
+        COUNT_FIELD_NUMBER: _builtins.int
+        AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+        count: _builtins.int
         """The number of transactions."""
-        amount_minor: builtins.str
+        amount_minor: _builtins.str
         """The total amount of the transactions, in minor units (paise for INR). It is a decimal string, because the
         total can exceed 64 bits. Only `WatchTillResponse.shift` can be negative.
         """
         def __init__(
             self,
             *,
-            count: builtins.int = ...,
-            amount_minor: builtins.str = ...,
+            count: _builtins.int = ...,
+            amount_minor: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "count", b"count"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "count", b"count"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DATE_FIELD_NUMBER: builtins.int
-    SALES_FIELD_NUMBER: builtins.int
-    REFUNDS_FIELD_NUMBER: builtins.int
-    PAID_OUT_FIELD_NUMBER: builtins.int
-    RETURNED_FIELD_NUMBER: builtins.int
-    TAKINGS_FIELD_NUMBER: builtins.int
-    date: builtins.str
+    DATE_FIELD_NUMBER: _builtins.int
+    SALES_FIELD_NUMBER: _builtins.int
+    REFUNDS_FIELD_NUMBER: _builtins.int
+    PAID_OUT_FIELD_NUMBER: _builtins.int
+    RETURNED_FIELD_NUMBER: _builtins.int
+    TAKINGS_FIELD_NUMBER: _builtins.int
+    date: _builtins.str
     """The day on which the period starts, in the cluster's time zone, written as `2026-04-01`."""
-    @property
+    @_builtins.property
     def sales(self) -> Global___GetDailySalesResponse.Total:
         """The committed payments, captures and charges that the user received in the period."""
 
-    @property
+    @_builtins.property
     def refunds(self) -> Global___GetDailySalesResponse.Total:
         """The committed refunds that the user made in the period, including refunds of earlier payments."""
 
-    @property
+    @_builtins.property
     def paid_out(self) -> Global___GetDailySalesResponse.Total:
         """The committed payments, captures and charges that the user paid in the period, such as a cashier's top-ups."""
 
-    @property
+    @_builtins.property
     def returned(self) -> Global___GetDailySalesResponse.Total:
         """The committed refunds that the user received in the period, including refunds of earlier payments."""
 
-    @property
-    def takings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___GetDailySalesResponse.Takings]:
+    @_builtins.property
+    def takings(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetDailySalesResponse.Takings]:
         """Divides `sales` and `refunds` among the tills, in the order of their names. Whatever belongs to no till is in a
         last entry without a `till_id`. An entry that would have neither a sale nor a refund is omitted.
         """
@@ -637,150 +688,163 @@ class GetDailySalesResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        date: builtins.str = ...,
+        date: _builtins.str = ...,
         sales: Global___GetDailySalesResponse.Total | None = ...,
         refunds: Global___GetDailySalesResponse.Total | None = ...,
         paid_out: Global___GetDailySalesResponse.Total | None = ...,
         returned: Global___GetDailySalesResponse.Total | None = ...,
-        takings: collections.abc.Iterable[Global___GetDailySalesResponse.Takings] | None = ...,
+        takings: _abc.Iterable[Global___GetDailySalesResponse.Takings] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["date", b"date", "paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales", "takings", b"takings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["date", b"date", "paid_out", b"paid_out", "refunds", b"refunds", "returned", b"returned", "sales", b"sales", "takings", b"takings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetDailySalesResponse: typing_extensions.TypeAlias = GetDailySalesResponse
+Global___GetDailySalesResponse: _TypeAlias = GetDailySalesResponse  # noqa: Y015
 
-@typing.final
-class WatchTillRequest(google.protobuf.message.Message):
+@_typing.final
+class WatchTillRequest(_message.Message):
     """The request message of `WatchTill`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SHIFT_STARTED_AT_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    SALE_ONLY_FIELD_NUMBER: builtins.int
-    request_id: builtins.str
+    SHIFT_STARTED_AT_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    SALE_ONLY_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
     """The `request_id` that this till sent to `CreatePaymentRequest` for its current sale, if there is one."""
-    sale_only: builtins.bool
+    sale_only: _builtins.bool
     """If true, the response omits `payments` and the shift, and so does not change with the stall's other payments."""
-    @property
-    def shift_started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def shift_started_at(self) -> _timestamp_pb2.Timestamp:
         """The start of the shift. The time of the pairing is used instead if this time is earlier or is omitted."""
 
     def _streamed_response(self) -> WatchTillResponse: ...
     def __init__(
         self,
         *,
-        shift_started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        request_id: builtins.str = ...,
-        sale_only: builtins.bool = ...,
+        shift_started_at: _timestamp_pb2.Timestamp | None = ...,
+        request_id: _builtins.str = ...,
+        sale_only: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["request_id", b"request_id", "sale_only", b"sale_only", "shift_started_at", b"shift_started_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["shift_started_at", b"shift_started_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["request_id", b"request_id", "sale_only", b"sale_only", "shift_started_at", b"shift_started_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchTillRequest: typing_extensions.TypeAlias = WatchTillRequest
+Global___WatchTillRequest: _TypeAlias = WatchTillRequest  # noqa: Y015
 
-@typing.final
-class WatchTillResponse(google.protobuf.message.Message):
+@_typing.final
+class WatchTillResponse(_message.Message):
     """The response message of `WatchTill`. Each message replaces the previous one."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class PayerNamesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PayerNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    BANKS_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    PAYMENTS_FIELD_NUMBER: builtins.int
-    SHIFT_STARTED_AT_FIELD_NUMBER: builtins.int
-    SHIFT_FIELD_NUMBER: builtins.int
-    SALE_FIELD_NUMBER: builtins.int
-    PAYER_NAMES_FIELD_NUMBER: builtins.int
-    OWN_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
-    IS_SALE_DECLINED_FIELD_NUMBER: builtins.int
-    BLOCKED_BANKS_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    BANKS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    PAYMENTS_FIELD_NUMBER: _builtins.int
+    SHIFT_STARTED_AT_FIELD_NUMBER: _builtins.int
+    SHIFT_FIELD_NUMBER: _builtins.int
+    SALE_FIELD_NUMBER: _builtins.int
+    PAYER_NAMES_FIELD_NUMBER: _builtins.int
+    OWN_TRANSACTION_IDS_FIELD_NUMBER: _builtins.int
+    IS_SALE_DECLINED_FIELD_NUMBER: _builtins.int
+    BLOCKED_BANKS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name that the owner gave the till."""
-    merchant_name: builtins.str
+    merchant_name: _builtins.str
     """The registered name of the merchant."""
-    is_sale_declined: builtins.bool
+    is_sale_declined: _builtins.bool
     """True if `sale` is still open, and an attempt to pay it has been declined. The response says neither who tried
     nor why it was declined. The gateway forgets such attempts when it restarts or fails over.
     """
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The banks at which the merchant has an account."""
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of `banks` to which the gateway has no connection."""
 
-    @property
-    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.Payment]:
+    @_builtins.property
+    def payments(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.Payment]:
         """Up to 20 payments that the merchant has received from other users since the pairing, newest first. They do
         not contain the merchant's own data, such as descriptions, order numbers and metadata.
         """
 
-    @property
-    def shift_started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def shift_started_at(self) -> _timestamp_pb2.Timestamp:
         """The time from which `shift` counts."""
 
-    @property
+    @_builtins.property
     def shift(self) -> Global___GetDailySalesResponse.Total:
         """The number of this till's sales during the shift, and their amount minus the refunds of this till's sales that
         were made during the shift.
         """
 
-    @property
-    def sale(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+    @_builtins.property
+    def sale(self) -> _checkout_pb2.PaymentRequest:
         """The payment request that `request_id` names. It is not set if this till has created no such request."""
 
-    @property
-    def payer_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def payer_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps the transaction ID of each of `payments` to the payer's merchant name or shortened display name, if there
         is one. Such a payment has no `payer_account`. Only the web console receives these names. With
         `sale_only`, the map contains the payer of `sale` instead.
         """
 
-    @property
-    def own_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def own_transaction_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The transaction IDs of those `payments` that paid a request of this till."""
 
-    @property
-    def blocked_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def blocked_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of `banks` at which the merchant's account cannot receive money, because it is frozen or closed."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        merchant_name: builtins.str = ...,
-        banks: collections.abc.Iterable[builtins.str] | None = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        payments: collections.abc.Iterable[interbank.v1.payment_pb2.Payment] | None = ...,
-        shift_started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        name: _builtins.str = ...,
+        merchant_name: _builtins.str = ...,
+        banks: _abc.Iterable[_builtins.str] | None = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
+        payments: _abc.Iterable[_payment_pb2.Payment] | None = ...,
+        shift_started_at: _timestamp_pb2.Timestamp | None = ...,
         shift: Global___GetDailySalesResponse.Total | None = ...,
-        sale: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
-        payer_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        own_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        is_sale_declined: builtins.bool = ...,
-        blocked_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        sale: _checkout_pb2.PaymentRequest | None = ...,
+        payer_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        own_transaction_ids: _abc.Iterable[_builtins.str] | None = ...,
+        is_sale_declined: _builtins.bool = ...,
+        blocked_banks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "blocked_banks", b"blocked_banks", "is_sale_declined", b"is_sale_declined", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "blocked_banks", b"blocked_banks", "is_sale_declined", b"is_sale_declined", "merchant_name", b"merchant_name", "name", b"name", "own_transaction_ids", b"own_transaction_ids", "payer_names", b"payer_names", "payments", b"payments", "sale", b"sale", "shift", b"shift", "shift_started_at", b"shift_started_at", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WatchTillResponse: typing_extensions.TypeAlias = WatchTillResponse
+Global___WatchTillResponse: _TypeAlias = WatchTillResponse  # noqa: Y015

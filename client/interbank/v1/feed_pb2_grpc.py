@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import feed_pb2 as interbank_dot_v1_dot_feed__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/feed_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/feed_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class FeedServiceStub(object):
+class FeedServiceStub:
     """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
     it.
     """
@@ -68,7 +68,7 @@ class FeedServiceStub(object):
                 _registered_method=True)
 
 
-class FeedServiceServicer(object):
+class FeedServiceServicer:
     """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
     it.
     """
@@ -192,7 +192,7 @@ def add_FeedServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class FeedService(object):
+class FeedService:
     """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
     it.
     """

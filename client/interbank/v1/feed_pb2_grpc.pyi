@@ -11,186 +11,39 @@ automatically after a failover, the client would receive the first messages twic
 `UNAVAILABLE` instead, and the client must call again.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.feed_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import feed_pb2 as _feed_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_FeedServiceListEventsType = typing_extensions.TypeVar(
-    '_FeedServiceListEventsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.ListEventsRequest,
-        interbank.v1.feed_pb2.ListEventsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.ListEventsRequest,
-        interbank.v1.feed_pb2.ListEventsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.ListEventsRequest,
-        interbank.v1.feed_pb2.ListEventsResponse,
-    ],
-)
 
-_FeedServiceWatchEventsType = typing_extensions.TypeVar(
-    '_FeedServiceWatchEventsType',
-    grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchEventsRequest,
-        interbank.v1.feed_pb2.WatchEventsResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchEventsRequest,
-        interbank.v1.feed_pb2.WatchEventsResponse,
-    ],
-    default=grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchEventsRequest,
-        interbank.v1.feed_pb2.WatchEventsResponse,
-    ],
-)
-
-_FeedServiceWatchUserEventsType = typing_extensions.TypeVar(
-    '_FeedServiceWatchUserEventsType',
-    grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchUserEventsRequest,
-        interbank.v1.feed_pb2.WatchUserEventsResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchUserEventsRequest,
-        interbank.v1.feed_pb2.WatchUserEventsResponse,
-    ],
-    default=grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchUserEventsRequest,
-        interbank.v1.feed_pb2.WatchUserEventsResponse,
-    ],
-)
-
-_FeedServiceGetStatementsType = typing_extensions.TypeVar(
-    '_FeedServiceGetStatementsType',
-    grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.GetStatementsRequest,
-        interbank.v1.feed_pb2.GetStatementsResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.GetStatementsRequest,
-        interbank.v1.feed_pb2.GetStatementsResponse,
-    ],
-    default=grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.GetStatementsRequest,
-        interbank.v1.feed_pb2.GetStatementsResponse,
-    ],
-)
-
-_FeedServiceGetDailySalesType = typing_extensions.TypeVar(
-    '_FeedServiceGetDailySalesType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.GetDailySalesRequest,
-        interbank.v1.feed_pb2.GetDailySalesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.GetDailySalesRequest,
-        interbank.v1.feed_pb2.GetDailySalesResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.GetDailySalesRequest,
-        interbank.v1.feed_pb2.GetDailySalesResponse,
-    ],
-)
-
-_FeedServiceWatchTillType = typing_extensions.TypeVar(
-    '_FeedServiceWatchTillType',
-    grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchTillRequest,
-        interbank.v1.feed_pb2.WatchTillResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchTillRequest,
-        interbank.v1.feed_pb2.WatchTillResponse,
-    ],
-    default=grpc.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchTillRequest,
-        interbank.v1.feed_pb2.WatchTillResponse,
-    ],
-)
-
-class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWatchEventsType, _FeedServiceWatchUserEventsType, _FeedServiceGetStatementsType, _FeedServiceGetDailySalesType, _FeedServiceWatchTillType]):
+class FeedServiceStub:
     """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
     it.
     """
 
-    @typing.overload
-    def __init__(self: FeedServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.feed_pb2.ListEventsRequest,
-            interbank.v1.feed_pb2.ListEventsResponse,
-        ],
-        grpc.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.WatchEventsRequest,
-            interbank.v1.feed_pb2.WatchEventsResponse,
-        ],
-        grpc.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.WatchUserEventsRequest,
-            interbank.v1.feed_pb2.WatchUserEventsResponse,
-        ],
-        grpc.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.GetStatementsRequest,
-            interbank.v1.feed_pb2.GetStatementsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.feed_pb2.GetDailySalesRequest,
-            interbank.v1.feed_pb2.GetDailySalesResponse,
-        ],
-        grpc.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.WatchTillRequest,
-            interbank.v1.feed_pb2.WatchTillResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: FeedServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.feed_pb2.ListEventsRequest,
-            interbank.v1.feed_pb2.ListEventsResponse,
-        ],
-        grpc.aio.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.WatchEventsRequest,
-            interbank.v1.feed_pb2.WatchEventsResponse,
-        ],
-        grpc.aio.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.WatchUserEventsRequest,
-            interbank.v1.feed_pb2.WatchUserEventsResponse,
-        ],
-        grpc.aio.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.GetStatementsRequest,
-            interbank.v1.feed_pb2.GetStatementsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.feed_pb2.GetDailySalesRequest,
-            interbank.v1.feed_pb2.GetDailySalesResponse,
-        ],
-        grpc.aio.UnaryStreamMultiCallable[
-            interbank.v1.feed_pb2.WatchTillRequest,
-            interbank.v1.feed_pb2.WatchTillResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListEvents: _FeedServiceListEventsType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> FeedServiceAsyncStub: ...
+    ListEvents: _grpc.UnaryUnaryMultiCallable[_feed_pb2.ListEventsRequest, _feed_pb2.ListEventsResponse]
     """Returns a page of the user's events, oldest first.
 
     Errors:
@@ -198,16 +51,14 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     - `INVALID_ARGUMENT`: the cursor or an event type is invalid.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    WatchEvents: _FeedServiceWatchEventsType
+    WatchEvents: _grpc.UnaryStreamMultiCallable[_feed_pb2.WatchEventsRequest, _feed_pb2.WatchEventsResponse]
     """Streams the user's events, starting after a cursor, and then sends each new event as it occurs. The first
     message is sent immediately, even if it contains no events.
 
     The stream ends with `UNAUTHENTICATED` when the caller's session expires or is revoked, and with `UNAVAILABLE`
     when the gateway stops or fails over. To resume, call again with the last cursor that you received.
     """
-
-    WatchUserEvents: _FeedServiceWatchUserEventsType
+    WatchUserEvents: _grpc.UnaryStreamMultiCallable[_feed_pb2.WatchUserEventsRequest, _feed_pb2.WatchUserEventsResponse]
     """Streams the events of any user to the HTTP API, which delivers them as webhooks. It works like `WatchEvents`,
     but needs no session. If the user is disabled or does not exist, the stream ends with `NOT_FOUND` before any
     further event is sent.
@@ -215,8 +66,7 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     One connection carries at most 80 concurrent calls, so spread these long-lived streams over dedicated
     connections.
     """
-
-    GetStatements: _FeedServiceGetStatementsType
+    GetStatements: _grpc.UnaryStreamMultiCallable[_feed_pb2.GetStatementsRequest, _feed_pb2.GetStatementsResponse]
     """Streams a statement for each of the user's accounts, split into parts. All the statements reflect the same
     point in the user's history. They are complete only if the stream ends with the status `OK`.
 
@@ -228,8 +78,7 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     - `RESOURCE_EXHAUSTED`: the user or API key already has 8 statement streams open.
     - `DATA_LOSS`: an account's movements do not add up to its stored totals. An operator must investigate.
     """
-
-    GetDailySales: _FeedServiceGetDailySalesType
+    GetDailySales: _grpc.UnaryUnaryMultiCallable[_feed_pb2.GetDailySalesRequest, _feed_pb2.GetDailySalesResponse]
     """Returns the totals of the calling user's sales and refunds in a period, overall and for each till. The default
     period is the current day in the cluster's time zone.
 
@@ -240,8 +89,7 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     - `INVALID_ARGUMENT`: the period has an end but no start, does not end after its start, or is outside the years
       1970 to 8999.
     """
-
-    WatchTill: _FeedServiceWatchTillType
+    WatchTill: _grpc.UnaryStreamMultiCallable[_feed_pb2.WatchTillRequest, _feed_pb2.WatchTillResponse]
     """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
     when the till's key is revoked.
 
@@ -250,44 +98,79 @@ class FeedServiceStub(typing.Generic[_FeedServiceListEventsType, _FeedServiceWat
     The call fails with `PERMISSION_DENIED` for any other caller, or if a till's owner is no longer a merchant.
     """
 
-FeedServiceAsyncStub: typing_extensions.TypeAlias = FeedServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.ListEventsRequest,
-        interbank.v1.feed_pb2.ListEventsResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchEventsRequest,
-        interbank.v1.feed_pb2.WatchEventsResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchUserEventsRequest,
-        interbank.v1.feed_pb2.WatchUserEventsResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.GetStatementsRequest,
-        interbank.v1.feed_pb2.GetStatementsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.feed_pb2.GetDailySalesRequest,
-        interbank.v1.feed_pb2.GetDailySalesResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        interbank.v1.feed_pb2.WatchTillRequest,
-        interbank.v1.feed_pb2.WatchTillResponse,
-    ],
-]
-
-class FeedServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class FeedServiceAsyncStub(FeedServiceStub):
     """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
     it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListEvents: _aio.UnaryUnaryMultiCallable[_feed_pb2.ListEventsRequest, _feed_pb2.ListEventsResponse]  # type: ignore[assignment]
+    """Returns a page of the user's events, oldest first.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the cursor or an event type is invalid.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    WatchEvents: _aio.UnaryStreamMultiCallable[_feed_pb2.WatchEventsRequest, _feed_pb2.WatchEventsResponse]  # type: ignore[assignment]
+    """Streams the user's events, starting after a cursor, and then sends each new event as it occurs. The first
+    message is sent immediately, even if it contains no events.
+
+    The stream ends with `UNAUTHENTICATED` when the caller's session expires or is revoked, and with `UNAVAILABLE`
+    when the gateway stops or fails over. To resume, call again with the last cursor that you received.
+    """
+    WatchUserEvents: _aio.UnaryStreamMultiCallable[_feed_pb2.WatchUserEventsRequest, _feed_pb2.WatchUserEventsResponse]  # type: ignore[assignment]
+    """Streams the events of any user to the HTTP API, which delivers them as webhooks. It works like `WatchEvents`,
+    but needs no session. If the user is disabled or does not exist, the stream ends with `NOT_FOUND` before any
+    further event is sent.
+
+    One connection carries at most 80 concurrent calls, so spread these long-lived streams over dedicated
+    connections.
+    """
+    GetStatements: _aio.UnaryStreamMultiCallable[_feed_pb2.GetStatementsRequest, _feed_pb2.GetStatementsResponse]  # type: ignore[assignment]
+    """Streams a statement for each of the user's accounts, split into parts. All the statements reflect the same
+    point in the user's history. They are complete only if the stream ends with the status `OK`.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a date or the time zone is invalid.
+    - `NOT_FOUND`: the specified bank does not exist, or the user has no account there.
+    - `UNAVAILABLE`: the bank of one of the accounts is unavailable.
+    - `RESOURCE_EXHAUSTED`: the user or API key already has 8 statement streams open.
+    - `DATA_LOSS`: an account's movements do not add up to its stored totals. An operator must investigate.
+    """
+    GetDailySales: _aio.UnaryUnaryMultiCallable[_feed_pb2.GetDailySalesRequest, _feed_pb2.GetDailySalesResponse]  # type: ignore[assignment]
+    """Returns the totals of the calling user's sales and refunds in a period, overall and for each till. The default
+    period is the current day in the cluster's time zone.
+
+    The first call for a period, and the first call after the gateway restarts, reads all of that period's sales
+    and can be slow. If it exceeds its deadline, the next call continues where it stopped.
+
+    Errors:
+    - `INVALID_ARGUMENT`: the period has an end but no start, does not end after its start, or is outside the years
+      1970 to 8999.
+    """
+    WatchTill: _aio.UnaryStreamMultiCallable[_feed_pb2.WatchTillRequest, _feed_pb2.WatchTillResponse]  # type: ignore[assignment]
+    """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
+    when the till's key is revoked.
+
+    With `sale_only`, a merchant who is logged in may also call this, to watch one of their own payment requests.
+
+    The call fails with `PERMISSION_DENIED` for any other caller, or if a till's owner is no longer a merchant.
+    """
+
+class FeedServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Provides the events, statements and sales totals that are derived from a user's transactions. The gateway serves
+    it.
+    """
+
+    @_abc_1.abstractmethod
     def ListEvents(
         self,
-        request: interbank.v1.feed_pb2.ListEventsRequest,
+        request: _feed_pb2.ListEventsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.feed_pb2.ListEventsResponse, collections.abc.Awaitable[interbank.v1.feed_pb2.ListEventsResponse]]:
+    ) -> _typing.Union[_feed_pb2.ListEventsResponse, _abc.Awaitable[_feed_pb2.ListEventsResponse]]:
         """Returns a page of the user's events, oldest first.
 
         Errors:
@@ -296,12 +179,12 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WatchEvents(
         self,
-        request: interbank.v1.feed_pb2.WatchEventsRequest,
+        request: _feed_pb2.WatchEventsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.WatchEventsResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.WatchEventsResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_feed_pb2.WatchEventsResponse], _abc.AsyncIterator[_feed_pb2.WatchEventsResponse]]:
         """Streams the user's events, starting after a cursor, and then sends each new event as it occurs. The first
         message is sent immediately, even if it contains no events.
 
@@ -309,12 +192,12 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         when the gateway stops or fails over. To resume, call again with the last cursor that you received.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WatchUserEvents(
         self,
-        request: interbank.v1.feed_pb2.WatchUserEventsRequest,
+        request: _feed_pb2.WatchUserEventsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.WatchUserEventsResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.WatchUserEventsResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_feed_pb2.WatchUserEventsResponse], _abc.AsyncIterator[_feed_pb2.WatchUserEventsResponse]]:
         """Streams the events of any user to the HTTP API, which delivers them as webhooks. It works like `WatchEvents`,
         but needs no session. If the user is disabled or does not exist, the stream ends with `NOT_FOUND` before any
         further event is sent.
@@ -323,12 +206,12 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         connections.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetStatements(
         self,
-        request: interbank.v1.feed_pb2.GetStatementsRequest,
+        request: _feed_pb2.GetStatementsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.GetStatementsResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.GetStatementsResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_feed_pb2.GetStatementsResponse], _abc.AsyncIterator[_feed_pb2.GetStatementsResponse]]:
         """Streams a statement for each of the user's accounts, split into parts. All the statements reflect the same
         point in the user's history. They are complete only if the stream ends with the status `OK`.
 
@@ -341,12 +224,12 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         - `DATA_LOSS`: an account's movements do not add up to its stored totals. An operator must investigate.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetDailySales(
         self,
-        request: interbank.v1.feed_pb2.GetDailySalesRequest,
+        request: _feed_pb2.GetDailySalesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.feed_pb2.GetDailySalesResponse, collections.abc.Awaitable[interbank.v1.feed_pb2.GetDailySalesResponse]]:
+    ) -> _typing.Union[_feed_pb2.GetDailySalesResponse, _abc.Awaitable[_feed_pb2.GetDailySalesResponse]]:
         """Returns the totals of the calling user's sales and refunds in a period, overall and for each till. The default
         period is the current day in the cluster's time zone.
 
@@ -358,12 +241,12 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
           1970 to 8999.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WatchTill(
         self,
-        request: interbank.v1.feed_pb2.WatchTillRequest,
+        request: _feed_pb2.WatchTillRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.feed_pb2.WatchTillResponse], collections.abc.AsyncIterator[interbank.v1.feed_pb2.WatchTillResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_feed_pb2.WatchTillResponse], _abc.AsyncIterator[_feed_pb2.WatchTillResponse]]:
         """Sends what the calling till may see, at once and after each change. The stream ends with `UNAUTHENTICATED`
         when the till's key is revoked.
 
@@ -372,4 +255,4 @@ class FeedServiceServicer(metaclass=abc.ABCMeta):
         The call fails with `PERMISSION_DENIED` for any other caller, or if a till's owner is no longer a merchant.
         """
 
-def add_FeedServiceServicer_to_server(servicer: FeedServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_FeedServiceServicer_to_server(servicer: FeedServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -10,31 +10,31 @@ Each payment ID is derived from the user, the file's name and the payment's posi
 the same file again does not repeat any payment.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class ResolveAccountsRequest(google.protobuf.message.Message):
+@_typing.final
+class ResolveAccountsRequest(_message.Message):
     """The request message of `ResolveAccounts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 1,000 accounts to resolve. Write each one as `user@BANK`, as `user@bic:HDFCINBB` or as
         `iban:DE89370400440532013000`, in upper or lower case.
         """
@@ -43,53 +43,61 @@ class ResolveAccountsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        accounts: collections.abc.Iterable[builtins.str] | None = ...,
+        accounts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveAccountsRequest: typing_extensions.TypeAlias = ResolveAccountsRequest
+Global___ResolveAccountsRequest: _TypeAlias = ResolveAccountsRequest  # noqa: Y015
 
-@typing.final
-class ResolveAccountsResponse(google.protobuf.message.Message):
+@_typing.final
+class ResolveAccountsResponse(_message.Message):
     """The response message of `ResolveAccounts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class BicsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class BicsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    LOCAL_TIME_FIELD_NUMBER: builtins.int
-    BICS_FIELD_NUMBER: builtins.int
-    currency: builtins.str
+    RESULTS_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    LOCAL_TIME_FIELD_NUMBER: _builtins.int
+    BICS_FIELD_NUMBER: _builtins.int
+    currency: _builtins.str
     """The currency of all accounts in the cluster, as an ISO 4217 code such as `INR`."""
-    local_time: builtins.str
+    local_time: _builtins.str
     """The gateway's current time in the cluster's time zone, such as `2026-12-27T19:30:00-08:00`. Use it to decide
     whether a payment's execution date has been reached.
     """
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ResolvedAccount]:
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ResolvedAccount]:
         """The results, in the order of the request. Each account counts towards the caller's rate limit, so the response
         may cover only the first accounts, but it always covers at least one. Send the remaining accounts in another
         call.
         """
 
-    @property
-    def bics(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def bics(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps the name of each bank to its BIC, or to an empty string if the bank has none. It is set only if the
         request contains no accounts.
         """
@@ -97,83 +105,91 @@ class ResolveAccountsResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[Global___ResolvedAccount] | None = ...,
-        currency: builtins.str = ...,
-        local_time: builtins.str = ...,
-        bics: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        results: _abc.Iterable[Global___ResolvedAccount] | None = ...,
+        currency: _builtins.str = ...,
+        local_time: _builtins.str = ...,
+        bics: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bics", b"bics", "currency", b"currency", "local_time", b"local_time", "results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bics", b"bics", "currency", b"currency", "local_time", b"local_time", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveAccountsResponse: typing_extensions.TypeAlias = ResolveAccountsResponse
+Global___ResolveAccountsResponse: _TypeAlias = ResolveAccountsResponse  # noqa: Y015
 
-@typing.final
-class ResolvedAccount(google.protobuf.message.Message):
+@_typing.final
+class ResolvedAccount(_message.Message):
     """The result of resolving one account identifier."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The resolved account, written `user@BANK`. It is empty if `error` is set."""
-    error: builtins.str
+    error: _builtins.str
     """A human-readable explanation of why the account could not be resolved. It is empty on success."""
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        error: builtins.str = ...,
+        account: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "error", b"error"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolvedAccount: typing_extensions.TypeAlias = ResolvedAccount
+Global___ResolvedAccount: _TypeAlias = ResolvedAccount  # noqa: Y015
 
-@typing.final
-class RegisterFileRequest(google.protobuf.message.Message):
+@_typing.final
+class RegisterFileRequest(_message.Message):
     """The request message of `RegisterFile`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    SHA256_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    PAYMENTS_SHA256_FIELD_NUMBER: builtins.int
-    DATES_SHA256_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    FORCE_FIELD_NUMBER: builtins.int
-    PAYMENT_HASHES_FIELD_NUMBER: builtins.int
-    FIRST_POSITION_FIELD_NUMBER: builtins.int
-    END_TO_END_IDS_FIELD_NUMBER: builtins.int
-    RESUME_AT_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    PAYMENTS_SHA256_FIELD_NUMBER: _builtins.int
+    DATES_SHA256_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    PAYMENT_HASHES_FIELD_NUMBER: _builtins.int
+    FIRST_POSITION_FIELD_NUMBER: _builtins.int
+    END_TO_END_IDS_FIELD_NUMBER: _builtins.int
+    RESUME_AT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name that identifies the file: the `MsgId` of a pain.001 file, or the idempotency key that the user chose
     for a CSV file. It must be 1 to 140 characters on one line. The name is scoped to the calling user and never
     expires.
     """
-    sha256: builtins.bytes
+    sha256: _builtins.bytes
     """The SHA-256 hash of the file's bytes, which is 32 bytes long. Required."""
-    dry_run: builtins.bool
+    dry_run: _builtins.bool
     """If true, the gateway performs the checks and responds as usual, but does not record the file."""
-    payments_sha256: builtins.bytes
+    payments_sha256: _builtins.bytes
     """A SHA-256 hash of the file's payments that does not depend on their order, IDs or formatting. Optional.
     Without it, the gateway detects only duplicates that have exactly the same bytes.
     """
-    dates_sha256: builtins.bytes
+    dates_sha256: _builtins.bytes
     """A SHA-256 hash like `payments_sha256` that also covers the payments' execution dates. Leave it empty if the
     file has no dates. The file then counts as a duplicate of any file with the same payments, whatever its dates.
     """
-    count: builtins.int
+    count: _builtins.int
     """The number of payments in the file. Optional. It lets the gateway check whether every payment of an earlier
     duplicate was declined, in which case the new file is accepted.
     """
-    force: builtins.bool
+    force: _builtins.bool
     """If true, the file is registered even if it duplicates a recent file with another name."""
-    first_position: builtins.int
+    first_position: _builtins.int
     """The position in the file of the first payment in `payment_hashes`, counted from 0."""
-    resume_at: builtins.int
+    resume_at: _builtins.int
     """The `resume_at` of the previous response, or 0 in the first call."""
-    @property
-    def payment_hashes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def payment_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """A hash of each payment, in the order of the file. Optional. The gateway refuses the file if one of these
         payments has no outcome yet, and equals a payment that the user has made in the last 72 hours. If the file is
         already registered, only the payments that the user has made since its registration count.
@@ -185,8 +201,8 @@ class RegisterFileRequest(google.protobuf.message.Message):
         A request may contain up to 100,000 hashes. Send a larger file in parts, with `dry_run` for all but the last.
         """
 
-    @property
-    def end_to_end_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def end_to_end_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """All end-to-end IDs in `payment_hashes`, if there are at most 100 different ones. Optional. The gateway then
         looks them up in an index, instead of reading each of the user's payments of the last 72 hours. It does not if
         many of them are numbers. A number also matches an earlier ID with leading zeros or a final `.0`.
@@ -196,62 +212,70 @@ class RegisterFileRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        sha256: builtins.bytes = ...,
-        dry_run: builtins.bool = ...,
-        payments_sha256: builtins.bytes = ...,
-        dates_sha256: builtins.bytes = ...,
-        count: builtins.int = ...,
-        force: builtins.bool = ...,
-        payment_hashes: collections.abc.Iterable[builtins.int] | None = ...,
-        first_position: builtins.int = ...,
-        end_to_end_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        resume_at: builtins.int = ...,
+        name: _builtins.str = ...,
+        sha256: _builtins.bytes = ...,
+        dry_run: _builtins.bool = ...,
+        payments_sha256: _builtins.bytes = ...,
+        dates_sha256: _builtins.bytes = ...,
+        count: _builtins.int = ...,
+        force: _builtins.bool = ...,
+        payment_hashes: _abc.Iterable[_builtins.int] | None = ...,
+        first_position: _builtins.int = ...,
+        end_to_end_ids: _abc.Iterable[_builtins.str] | None = ...,
+        resume_at: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "sha256", b"sha256"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "sha256", b"sha256"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RegisterFileRequest: typing_extensions.TypeAlias = RegisterFileRequest
+Global___RegisterFileRequest: _TypeAlias = RegisterFileRequest  # noqa: Y015
 
-@typing.final
-class RegisterFileResponse(google.protobuf.message.Message):
+@_typing.final
+class RegisterFileResponse(_message.Message):
     """The response message of `RegisterFile`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REPLAYED_FIELD_NUMBER: builtins.int
-    HAS_OUTCOMES_FIELD_NUMBER: builtins.int
-    RESUME_AT_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    HAS_OUTCOMES_FIELD_NUMBER: _builtins.int
+    RESUME_AT_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if the same file had already been registered under this name."""
-    has_outcomes: builtins.bool
+    has_outcomes: _builtins.bool
     """True if any of the first 1,000 payments under this file name already has an outcome, even if the registration
     itself was lost in a recovery of the gateway's database. It is always false if the request does not set
     `count`.
     """
-    resume_at: builtins.int
+    resume_at: _builtins.int
     """If it is not 0, the gateway has not finished checking `payment_hashes`, and has not recorded the file. Repeat
     the request with this value as its `resume_at`.
     """
     def __init__(
         self,
         *,
-        replayed: builtins.bool = ...,
-        has_outcomes: builtins.bool = ...,
-        resume_at: builtins.int = ...,
+        replayed: _builtins.bool = ...,
+        has_outcomes: _builtins.bool = ...,
+        resume_at: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_outcomes", b"has_outcomes", "replayed", b"replayed", "resume_at", b"resume_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_outcomes", b"has_outcomes", "replayed", b"replayed", "resume_at", b"resume_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RegisterFileResponse: typing_extensions.TypeAlias = RegisterFileResponse
+Global___RegisterFileResponse: _TypeAlias = RegisterFileResponse  # noqa: Y015
 
-@typing.final
-class FindOutcomesRequest(google.protobuf.message.Message):
+@_typing.final
+class FindOutcomesRequest(_message.Message):
     """The request message of `FindOutcomes`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENTS_FIELD_NUMBER: builtins.int
-    @property
-    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.PayRequest]:
+    PAYMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payments(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.PayRequest]:
         """Up to 1,024 payments to look up, with the same fields as when they were sent. An account that is not written
         `user@BANK`, such as an unresolved IBAN, is assumed to match the account in the recorded payment.
         """
@@ -260,21 +284,25 @@ class FindOutcomesRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payments: collections.abc.Iterable[interbank.v1.payment_pb2.PayRequest] | None = ...,
+        payments: _abc.Iterable[_payment_pb2.PayRequest] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payments", b"payments"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payments", b"payments"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FindOutcomesRequest: typing_extensions.TypeAlias = FindOutcomesRequest
+Global___FindOutcomesRequest: _TypeAlias = FindOutcomesRequest  # noqa: Y015
 
-@typing.final
-class FindOutcomesResponse(google.protobuf.message.Message):
+@_typing.final
+class FindOutcomesResponse(_message.Message):
     """The response message of `FindOutcomes`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_pb2.PayResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[_payment_pb2.PayResult]:
         """The results, in the order of the request. If no payment with the same ID and the same fields has an outcome,
         the result contains only its `payment_id`.
 
@@ -285,8 +313,12 @@ class FindOutcomesResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[interbank.v1.payment_pb2.PayResult] | None = ...,
+        results: _abc.Iterable[_payment_pb2.PayResult] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FindOutcomesResponse: typing_extensions.TypeAlias = FindOutcomesResponse
+Global___FindOutcomesResponse: _TypeAlias = FindOutcomesResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import file_pb2 as interbank_dot_v1_dot_file__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/file_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/file_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class FileServiceStub(object):
+class FileServiceStub:
     """Helps a client pay each payment file exactly once. The gateway serves it.
     """
 
@@ -52,7 +52,7 @@ class FileServiceStub(object):
                 _registered_method=True)
 
 
-class FileServiceServicer(object):
+class FileServiceServicer:
     """Helps a client pay each payment file exactly once. The gateway serves it.
     """
 
@@ -121,7 +121,7 @@ def add_FileServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class FileService(object):
+class FileService:
     """Helps a client pay each payment file exactly once. The gateway serves it.
     """
 

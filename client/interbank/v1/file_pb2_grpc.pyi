@@ -10,120 +10,44 @@ Each payment ID is derived from the user, the file's name and the payment's posi
 the same file again does not repeat any payment.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.file_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import file_pb2 as _file_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_FileServiceResolveAccountsType = typing_extensions.TypeVar(
-    '_FileServiceResolveAccountsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.ResolveAccountsRequest,
-        interbank.v1.file_pb2.ResolveAccountsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.ResolveAccountsRequest,
-        interbank.v1.file_pb2.ResolveAccountsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.ResolveAccountsRequest,
-        interbank.v1.file_pb2.ResolveAccountsResponse,
-    ],
-)
 
-_FileServiceRegisterFileType = typing_extensions.TypeVar(
-    '_FileServiceRegisterFileType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.RegisterFileRequest,
-        interbank.v1.file_pb2.RegisterFileResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.RegisterFileRequest,
-        interbank.v1.file_pb2.RegisterFileResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.RegisterFileRequest,
-        interbank.v1.file_pb2.RegisterFileResponse,
-    ],
-)
-
-_FileServiceFindOutcomesType = typing_extensions.TypeVar(
-    '_FileServiceFindOutcomesType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.FindOutcomesRequest,
-        interbank.v1.file_pb2.FindOutcomesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.FindOutcomesRequest,
-        interbank.v1.file_pb2.FindOutcomesResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.FindOutcomesRequest,
-        interbank.v1.file_pb2.FindOutcomesResponse,
-    ],
-)
-
-class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServiceRegisterFileType, _FileServiceFindOutcomesType]):
+class FileServiceStub:
     """Helps a client pay each payment file exactly once. The gateway serves it."""
 
-    @typing.overload
-    def __init__(self: FileServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.file_pb2.ResolveAccountsRequest,
-            interbank.v1.file_pb2.ResolveAccountsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.file_pb2.RegisterFileRequest,
-            interbank.v1.file_pb2.RegisterFileResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.file_pb2.FindOutcomesRequest,
-            interbank.v1.file_pb2.FindOutcomesResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: FileServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.file_pb2.ResolveAccountsRequest,
-            interbank.v1.file_pb2.ResolveAccountsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.file_pb2.RegisterFileRequest,
-            interbank.v1.file_pb2.RegisterFileResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.file_pb2.FindOutcomesRequest,
-            interbank.v1.file_pb2.FindOutcomesResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ResolveAccounts: _FileServiceResolveAccountsType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> FileServiceAsyncStub: ...
+    ResolveAccounts: _grpc.UnaryUnaryMultiCallable[_file_pb2.ResolveAccountsRequest, _file_pb2.ResolveAccountsResponse]
     """Converts account identifiers, such as IBANs, to the form `user@BANK`. The gateway looks them up in its
     registry of users and does not ask the banks, so a payment to a resolved account can still be declined.
 
     The call fails with `INVALID_ARGUMENT` if the request contains more than 1,000 accounts. An unknown account
     does not fail the call, and is reported in its own result.
     """
-
-    RegisterFile: _FileServiceRegisterFileType
+    RegisterFile: _grpc.UnaryUnaryMultiCallable[_file_pb2.RegisterFileRequest, _file_pb2.RegisterFileResponse]
     """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
     file.
 
@@ -135,8 +59,7 @@ class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServi
       hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
       violations identify those payments by their positions in the file, as in `payments[0]`.
     """
-
-    FindOutcomes: _FileServiceFindOutcomesType
+    FindOutcomes: _grpc.UnaryUnaryMultiCallable[_file_pb2.FindOutcomesRequest, _file_pb2.FindOutcomesResponse]
     """Returns the recorded outcomes of payments that the caller sent earlier, without starting any payment. Use it
     for a file that has been paid but no longer passes validation, for example because one of its IBANs has since
     been removed.
@@ -145,30 +68,48 @@ class FileServiceStub(typing.Generic[_FileServiceResolveAccountsType, _FileServi
     ID.
     """
 
-FileServiceAsyncStub: typing_extensions.TypeAlias = FileServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.ResolveAccountsRequest,
-        interbank.v1.file_pb2.ResolveAccountsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.RegisterFileRequest,
-        interbank.v1.file_pb2.RegisterFileResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.file_pb2.FindOutcomesRequest,
-        interbank.v1.file_pb2.FindOutcomesResponse,
-    ],
-]
-
-class FileServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class FileServiceAsyncStub(FileServiceStub):
     """Helps a client pay each payment file exactly once. The gateway serves it."""
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ResolveAccounts: _aio.UnaryUnaryMultiCallable[_file_pb2.ResolveAccountsRequest, _file_pb2.ResolveAccountsResponse]  # type: ignore[assignment]
+    """Converts account identifiers, such as IBANs, to the form `user@BANK`. The gateway looks them up in its
+    registry of users and does not ask the banks, so a payment to a resolved account can still be declined.
+
+    The call fails with `INVALID_ARGUMENT` if the request contains more than 1,000 accounts. An unknown account
+    does not fail the call, and is reported in its own result.
+    """
+    RegisterFile: _aio.UnaryUnaryMultiCallable[_file_pb2.RegisterFileRequest, _file_pb2.RegisterFileResponse]  # type: ignore[assignment]
+    """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
+    file.
+
+    The call fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+    distinguishes:
+
+    - `sha256`: the user has already registered different content under this name.
+    - `force`: the user registered the same payments or the same bytes under another name within the last 72
+      hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
+      violations identify those payments by their positions in the file, as in `payments[0]`.
+    """
+    FindOutcomes: _aio.UnaryUnaryMultiCallable[_file_pb2.FindOutcomesRequest, _file_pb2.FindOutcomesResponse]  # type: ignore[assignment]
+    """Returns the recorded outcomes of payments that the caller sent earlier, without starting any payment. Use it
+    for a file that has been paid but no longer passes validation, for example because one of its IBANs has since
+    been removed.
+
+    The call fails with `INVALID_ARGUMENT` if the request contains more than 1,024 payments or a malformed payment
+    ID.
+    """
+
+class FileServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Helps a client pay each payment file exactly once. The gateway serves it."""
+
+    @_abc_1.abstractmethod
     def ResolveAccounts(
         self,
-        request: interbank.v1.file_pb2.ResolveAccountsRequest,
+        request: _file_pb2.ResolveAccountsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.file_pb2.ResolveAccountsResponse, collections.abc.Awaitable[interbank.v1.file_pb2.ResolveAccountsResponse]]:
+    ) -> _typing.Union[_file_pb2.ResolveAccountsResponse, _abc.Awaitable[_file_pb2.ResolveAccountsResponse]]:
         """Converts account identifiers, such as IBANs, to the form `user@BANK`. The gateway looks them up in its
         registry of users and does not ask the banks, so a payment to a resolved account can still be declined.
 
@@ -176,12 +117,12 @@ class FileServiceServicer(metaclass=abc.ABCMeta):
         does not fail the call, and is reported in its own result.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RegisterFile(
         self,
-        request: interbank.v1.file_pb2.RegisterFileRequest,
+        request: _file_pb2.RegisterFileRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.file_pb2.RegisterFileResponse, collections.abc.Awaitable[interbank.v1.file_pb2.RegisterFileResponse]]:
+    ) -> _typing.Union[_file_pb2.RegisterFileResponse, _abc.Awaitable[_file_pb2.RegisterFileResponse]]:
         """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
         file.
 
@@ -194,12 +135,12 @@ class FileServiceServicer(metaclass=abc.ABCMeta):
           violations identify those payments by their positions in the file, as in `payments[0]`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def FindOutcomes(
         self,
-        request: interbank.v1.file_pb2.FindOutcomesRequest,
+        request: _file_pb2.FindOutcomesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.file_pb2.FindOutcomesResponse, collections.abc.Awaitable[interbank.v1.file_pb2.FindOutcomesResponse]]:
+    ) -> _typing.Union[_file_pb2.FindOutcomesResponse, _abc.Awaitable[_file_pb2.FindOutcomesResponse]]:
         """Returns the recorded outcomes of payments that the caller sent earlier, without starting any payment. Use it
         for a file that has been paid but no longer passes validation, for example because one of its IBANs has since
         been removed.
@@ -208,4 +149,4 @@ class FileServiceServicer(metaclass=abc.ABCMeta):
         ID.
         """
 
-def add_FileServiceServicer_to_server(servicer: FileServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_FileServiceServicer_to_server(servicer: FileServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,29 +3,29 @@
 isort:skip_file
 The API with which operators deposit into or withdraw from many accounts at once."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _FundingError:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _FundingErrorEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_FundingError.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _FundingErrorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FundingError.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     FUNDING_ERROR_UNSPECIFIED: _FundingError.ValueType  # 0
     """The row has no error, or one without a code."""
     FUNDING_ERROR_UNKNOWN_ACCOUNT: _FundingError.ValueType  # 1
@@ -46,104 +46,112 @@ FUNDING_ERROR_INACTIVE_ACCOUNT: FundingError.ValueType  # 2
 """The account is frozen or closed."""
 FUNDING_ERROR_CHANGED_AMOUNT: FundingError.ValueType  # 3
 """The batch has already committed another amount for the account."""
-Global___FundingError: typing_extensions.TypeAlias = FundingError
+Global___FundingError: _TypeAlias = FundingError  # noqa: Y015
 
-@typing.final
-class FundingBatch(google.protobuf.message.Message):
+@_typing.final
+class FundingBatch(_message.Message):
     """A list of deposits or a list of withdrawals."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    KIND_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    kind: _payment_pb2.TransactionKind.ValueType
     """`TRANSACTION_KIND_DEPOSIT` or `TRANSACTION_KIND_WITHDRAWAL`."""
-    key: builtins.str
+    key: _builtins.str
     """The idempotency key of the batch, such as `allowance-2027-01`. Required."""
-    @property
-    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FundingRow]:
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___FundingRow]:
         """The rows, in the order of their file."""
 
     def __init__(
         self,
         *,
-        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
-        key: builtins.str = ...,
-        rows: collections.abc.Iterable[Global___FundingRow] | None = ...,
+        kind: _payment_pb2.TransactionKind.ValueType = ...,
+        key: _builtins.str = ...,
+        rows: _abc.Iterable[Global___FundingRow] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "kind", b"kind", "rows", b"rows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "kind", b"kind", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FundingBatch: typing_extensions.TypeAlias = FundingBatch
+Global___FundingBatch: _TypeAlias = FundingBatch  # noqa: Y015
 
-@typing.final
-class FundingRow(google.protobuf.message.Message):
+@_typing.final
+class FundingRow(_message.Message):
     """One deposit or withdrawal of a batch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LINE_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    ROW_ID_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    line: builtins.int
+    LINE_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ROW_ID_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    line: _builtins.int
     """The line of the file that contains the row. It is used only in messages."""
-    account: builtins.str
+    account: _builtins.str
     """The account, written `user@BANK`."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount, in minor units. In the preview of a withdrawal, 0 stands for the whole available balance."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, which the account's owner sees: up to 140 characters on one line."""
-    row_id: builtins.str
+    row_id: _builtins.str
     """An optional idempotency key of the row. A row ID is committed at most once, whichever batches contain it.
     Case, whitespace and a number's leading zeros do not count. Either every row of a batch has one, or none has.
     """
-    is_cash: builtins.bool
+    is_cash: _builtins.bool
     """True if the row is paid in cash (see `ChangeAccountRequest.is_cash`). A completed row keeps its mark."""
     def __init__(
         self,
         *,
-        line: builtins.int = ...,
-        account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        reason: builtins.str = ...,
-        row_id: builtins.str = ...,
-        is_cash: builtins.bool = ...,
+        line: _builtins.int = ...,
+        account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        row_id: _builtins.str = ...,
+        is_cash: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "is_cash", b"is_cash", "line", b"line", "reason", b"reason", "row_id", b"row_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "is_cash", b"is_cash", "line", b"line", "reason", b"reason", "row_id", b"row_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FundingRow: typing_extensions.TypeAlias = FundingRow
+Global___FundingRow: _TypeAlias = FundingRow  # noqa: Y015
 
-@typing.final
-class FundingResult(google.protobuf.message.Message):
+@_typing.final
+class FundingResult(_message.Message):
     """What has become of a row of a batch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROW_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    ERROR_CODE_FIELD_NUMBER: builtins.int
-    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    ROW_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ERROR_CODE_FIELD_NUMBER: _builtins.int
+    outcome: _payment_pb2.Outcome.ValueType
     """`OUTCOME_COMMITTED` if the money has moved, `OUTCOME_DECLINED` if the latest attempt was declined, and
     otherwise `OUTCOME_UNSPECIFIED`.
     """
-    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    reason: _payment_pb2.DeclineReason.ValueType
     """For a decline, its reason."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """The ID of the transaction that has the `outcome`."""
-    name: builtins.str
+    name: _builtins.str
     """The merchant name or the display name of the account's owner, if there is one."""
-    error: builtins.str
+    error: _builtins.str
     """Why the row cannot be ordered. A batch that has such a row moves no money."""
     error_code: Global___FundingError.ValueType
     """The kind of `error`, if it is one to which a client may want to add its own advice."""
-    @property
+    @_builtins.property
     def row(self) -> Global___FundingRow:
         """The row. A whole balance is replaced by its amount."""
 
@@ -151,26 +159,29 @@ class FundingResult(google.protobuf.message.Message):
         self,
         *,
         row: Global___FundingRow | None = ...,
-        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
-        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
-        transaction_id: builtins.str = ...,
-        name: builtins.str = ...,
-        error: builtins.str = ...,
+        outcome: _payment_pb2.Outcome.ValueType = ...,
+        reason: _payment_pb2.DeclineReason.ValueType = ...,
+        transaction_id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        error: _builtins.str = ...,
         error_code: Global___FundingError.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["row", b"row"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "error_code", b"error_code", "name", b"name", "outcome", b"outcome", "reason", b"reason", "row", b"row", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["row", b"row"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "error_code", b"error_code", "name", b"name", "outcome", b"outcome", "reason", b"reason", "row", b"row", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FundingResult: typing_extensions.TypeAlias = FundingResult
+Global___FundingResult: _TypeAlias = FundingResult  # noqa: Y015
 
-@typing.final
-class PreviewBatchRequest(google.protobuf.message.Message):
+@_typing.final
+class PreviewBatchRequest(_message.Message):
     """The request message of `PreviewBatch`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BATCH_FIELD_NUMBER: builtins.int
-    @property
+    BATCH_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def batch(self) -> Global___FundingBatch:
         """The batch. Required."""
 
@@ -180,45 +191,52 @@ class PreviewBatchRequest(google.protobuf.message.Message):
         *,
         batch: Global___FundingBatch | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["batch", b"batch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewBatchRequest: typing_extensions.TypeAlias = PreviewBatchRequest
+Global___PreviewBatchRequest: _TypeAlias = PreviewBatchRequest  # noqa: Y015
 
-@typing.final
-class PreviewBatchResponse(google.protobuf.message.Message):
+@_typing.final
+class PreviewBatchResponse(_message.Message):
     """The response message of `PreviewBatch`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
         """One result for each row, in the same order."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Remarks that do not prevent the batch from running."""
 
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[Global___FundingResult] | None = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        results: _abc.Iterable[Global___FundingResult] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewBatchResponse: typing_extensions.TypeAlias = PreviewBatchResponse
+Global___PreviewBatchResponse: _TypeAlias = PreviewBatchResponse  # noqa: Y015
 
-@typing.final
-class PreviewLargeBatchRequest(google.protobuf.message.Message):
+@_typing.final
+class PreviewLargeBatchRequest(_message.Message):
     """The request message of `PreviewLargeBatch`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BATCH_FIELD_NUMBER: builtins.int
-    @property
+    BATCH_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def batch(self) -> Global___FundingBatch:
         """The next rows of the batch. Every part must have the same kind and key. Required."""
 
@@ -228,56 +246,63 @@ class PreviewLargeBatchRequest(google.protobuf.message.Message):
         *,
         batch: Global___FundingBatch | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["batch", b"batch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewLargeBatchRequest: typing_extensions.TypeAlias = PreviewLargeBatchRequest
+Global___PreviewLargeBatchRequest: _TypeAlias = PreviewLargeBatchRequest  # noqa: Y015
 
-@typing.final
-class PreviewLargeBatchResponse(google.protobuf.message.Message):
+@_typing.final
+class PreviewLargeBatchResponse(_message.Message):
     """The response message of `PreviewLargeBatch`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
         """The results of the next rows."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The next remarks that do not prevent the batch from running."""
 
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[Global___FundingResult] | None = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
+        results: _abc.Iterable[Global___FundingResult] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewLargeBatchResponse: typing_extensions.TypeAlias = PreviewLargeBatchResponse
+Global___PreviewLargeBatchResponse: _TypeAlias = PreviewLargeBatchResponse  # noqa: Y015
 
-@typing.final
-class RunBatchRequest(google.protobuf.message.Message):
+@_typing.final
+class RunBatchRequest(_message.Message):
     """The request message of `RunBatch`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BATCH_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    WHOLE_BALANCE_ACCOUNTS_FIELD_NUMBER: builtins.int
-    actor: builtins.str
+    BATCH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    WHOLE_BALANCE_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
     """The user name of the person who orders the batch. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    @property
+    @_builtins.property
     def batch(self) -> Global___FundingBatch:
         """The batch, in which every amount must be greater than 0. Required."""
 
-    @property
-    def whole_balance_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def whole_balance_accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The accounts whose whole balance the preview was asked for. They affect only what a second approver reads, who
         gets the same warnings as that preview.
         """
@@ -287,30 +312,37 @@ class RunBatchRequest(google.protobuf.message.Message):
         self,
         *,
         batch: Global___FundingBatch | None = ...,
-        actor: builtins.str = ...,
-        whole_balance_accounts: collections.abc.Iterable[builtins.str] | None = ...,
+        actor: _builtins.str = ...,
+        whole_balance_accounts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["batch", b"batch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "batch", b"batch", "whole_balance_accounts", b"whole_balance_accounts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "batch", b"batch", "whole_balance_accounts", b"whole_balance_accounts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RunBatchRequest: typing_extensions.TypeAlias = RunBatchRequest
+Global___RunBatchRequest: _TypeAlias = RunBatchRequest  # noqa: Y015
 
-@typing.final
-class RunBatchResponse(google.protobuf.message.Message):
+@_typing.final
+class RunBatchResponse(_message.Message):
     """The response message of `RunBatch`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___FundingResult]:
         """One result for each row, in the same order."""
 
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[Global___FundingResult] | None = ...,
+        results: _abc.Iterable[Global___FundingResult] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RunBatchResponse: typing_extensions.TypeAlias = RunBatchResponse
+Global___RunBatchResponse: _TypeAlias = RunBatchResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import funding_pb2 as interbank_dot_v1_dot_funding__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/funding_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/funding_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class FundingServiceStub(object):
+class FundingServiceStub:
     """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
@@ -61,7 +61,7 @@ class FundingServiceStub(object):
                 _registered_method=True)
 
 
-class FundingServiceServicer(object):
+class FundingServiceServicer:
     """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
@@ -138,7 +138,7 @@ def add_FundingServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class FundingService(object):
+class FundingService:
     """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not

@@ -3,77 +3,30 @@
 isort:skip_file
 The API with which operators deposit into or withdraw from many accounts at once."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.funding_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import funding_pb2 as _funding_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_FundingServicePreviewBatchType = typing_extensions.TypeVar(
-    '_FundingServicePreviewBatchType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.PreviewBatchRequest,
-        interbank.v1.funding_pb2.PreviewBatchResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.PreviewBatchRequest,
-        interbank.v1.funding_pb2.PreviewBatchResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.PreviewBatchRequest,
-        interbank.v1.funding_pb2.PreviewBatchResponse,
-    ],
-)
 
-_FundingServicePreviewLargeBatchType = typing_extensions.TypeVar(
-    '_FundingServicePreviewLargeBatchType',
-    grpc.StreamStreamMultiCallable[
-        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
-        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
-        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
-    ],
-    default=grpc.StreamStreamMultiCallable[
-        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
-        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
-    ],
-)
-
-_FundingServiceRunBatchType = typing_extensions.TypeVar(
-    '_FundingServiceRunBatchType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.RunBatchRequest,
-        interbank.v1.funding_pb2.RunBatchResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.RunBatchRequest,
-        interbank.v1.funding_pb2.RunBatchResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.RunBatchRequest,
-        interbank.v1.funding_pb2.RunBatchResponse,
-    ],
-)
-
-class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _FundingServicePreviewLargeBatchType, _FundingServiceRunBatchType]):
+class FundingServiceStub:
     """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
@@ -86,39 +39,11 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     `payout-window-N` is invalid, and so is a row ID of the form `payout/N/ACCOUNT`.
     """
 
-    @typing.overload
-    def __init__(self: FundingServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.funding_pb2.PreviewBatchRequest,
-            interbank.v1.funding_pb2.PreviewBatchResponse,
-        ],
-        grpc.StreamStreamMultiCallable[
-            interbank.v1.funding_pb2.PreviewLargeBatchRequest,
-            interbank.v1.funding_pb2.PreviewLargeBatchResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.funding_pb2.RunBatchRequest,
-            interbank.v1.funding_pb2.RunBatchResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: FundingServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.funding_pb2.PreviewBatchRequest,
-            interbank.v1.funding_pb2.PreviewBatchResponse,
-        ],
-        grpc.aio.StreamStreamMultiCallable[
-            interbank.v1.funding_pb2.PreviewLargeBatchRequest,
-            interbank.v1.funding_pb2.PreviewLargeBatchResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.funding_pb2.RunBatchRequest,
-            interbank.v1.funding_pb2.RunBatchResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    PreviewBatch: _FundingServicePreviewBatchType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> FundingServiceAsyncStub: ...
+    PreviewBatch: _grpc.UnaryUnaryMultiCallable[_funding_pb2.PreviewBatchRequest, _funding_pb2.PreviewBatchResponse]
     """Compares a batch with the gateway's records and the accounts' balances, and changes nothing.
 
     Errors:
@@ -127,13 +52,11 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     - `FAILED_PRECONDITION`: a bank keeps its own ledger.
     - `UNAVAILABLE`: a bank is unavailable.
     """
-
-    PreviewLargeBatch: _FundingServicePreviewLargeBatchType
+    PreviewLargeBatch: _grpc.StreamStreamMultiCallable[_funding_pb2.PreviewLargeBatchRequest, _funding_pb2.PreviewLargeBatchResponse]
     """Like `PreviewBatch`, for a batch of any size. Send the batch in parts, and then close the stream of requests.
     The responses are the parts of the preview.
     """
-
-    RunBatch: _FundingServiceRunBatchType
+    RunBatch: _grpc.UnaryUnaryMultiCallable[_funding_pb2.RunBatchRequest, _funding_pb2.RunBatchResponse]
     """Orders every row of a batch that has not been committed yet. Include an account's committed rows too, because
     a row without a row ID is recognized only by its account and amount. Balances are not checked in advance, so a
     bank may decline some rows.
@@ -147,22 +70,8 @@ class FundingServiceStub(typing.Generic[_FundingServicePreviewBatchType, _Fundin
     - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
     """
 
-FundingServiceAsyncStub: typing_extensions.TypeAlias = FundingServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.PreviewBatchRequest,
-        interbank.v1.funding_pb2.PreviewBatchResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.funding_pb2.PreviewLargeBatchRequest,
-        interbank.v1.funding_pb2.PreviewLargeBatchResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.funding_pb2.RunBatchRequest,
-        interbank.v1.funding_pb2.RunBatchResponse,
-    ],
-]
-
-class FundingServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class FundingServiceAsyncStub(FundingServiceStub):
     """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
 
     The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
@@ -175,12 +84,53 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
     `payout-window-N` is invalid, and so is a row ID of the form `payout/N/ACCOUNT`.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    PreviewBatch: _aio.UnaryUnaryMultiCallable[_funding_pb2.PreviewBatchRequest, _funding_pb2.PreviewBatchResponse]  # type: ignore[assignment]
+    """Compares a batch with the gateway's records and the accounts' balances, and changes nothing.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field of the batch is invalid. An error in a row is reported in that row instead.
+    - `FAILED_PRECONDITION`: a bank keeps its own ledger.
+    - `UNAVAILABLE`: a bank is unavailable.
+    """
+    PreviewLargeBatch: _aio.StreamStreamMultiCallable[_funding_pb2.PreviewLargeBatchRequest, _funding_pb2.PreviewLargeBatchResponse]  # type: ignore[assignment]
+    """Like `PreviewBatch`, for a batch of any size. Send the batch in parts, and then close the stream of requests.
+    The responses are the parts of the preview.
+    """
+    RunBatch: _aio.UnaryUnaryMultiCallable[_funding_pb2.RunBatchRequest, _funding_pb2.RunBatchResponse]  # type: ignore[assignment]
+    """Orders every row of a batch that has not been committed yet. Include an account's committed rows too, because
+    a row without a row ID is recognized only by its account and amount. Balances are not checked in advance, so a
+    bank may decline some rows.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
+    - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
+      contradicts what has been committed, or a row without a row ID equals a committed row that had one. No money
+      was moved.
+    - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
+    """
+
+class FundingServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators order a batch of deposits or withdrawals. The gateway serves it.
+
+    The payment ID of each row is derived from the batch, so repeating a batch moves only the money that has not
+    moved yet.
+
+    A request may be at most 1 MiB, which fits about 15,000 rows. A larger batch can be run in parts with the same
+    key, as long as all rows of an account are in one part.
+
+    A batch cannot pay out a settlement window: use `PayoutService.StartPayoutRun`. A key of the form
+    `payout-window-N` is invalid, and so is a row ID of the form `payout/N/ACCOUNT`.
+    """
+
+    @_abc_1.abstractmethod
     def PreviewBatch(
         self,
-        request: interbank.v1.funding_pb2.PreviewBatchRequest,
+        request: _funding_pb2.PreviewBatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.funding_pb2.PreviewBatchResponse, collections.abc.Awaitable[interbank.v1.funding_pb2.PreviewBatchResponse]]:
+    ) -> _typing.Union[_funding_pb2.PreviewBatchResponse, _abc.Awaitable[_funding_pb2.PreviewBatchResponse]]:
         """Compares a batch with the gateway's records and the accounts' balances, and changes nothing.
 
         Errors:
@@ -190,22 +140,22 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PreviewLargeBatch(
         self,
-        request_iterator: _MaybeAsyncIterator[interbank.v1.funding_pb2.PreviewLargeBatchRequest],
+        request_iterator: _MaybeAsyncIterator[_funding_pb2.PreviewLargeBatchRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.funding_pb2.PreviewLargeBatchResponse], collections.abc.AsyncIterator[interbank.v1.funding_pb2.PreviewLargeBatchResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_funding_pb2.PreviewLargeBatchResponse], _abc.AsyncIterator[_funding_pb2.PreviewLargeBatchResponse]]:
         """Like `PreviewBatch`, for a batch of any size. Send the batch in parts, and then close the stream of requests.
         The responses are the parts of the preview.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RunBatch(
         self,
-        request: interbank.v1.funding_pb2.RunBatchRequest,
+        request: _funding_pb2.RunBatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.funding_pb2.RunBatchResponse, collections.abc.Awaitable[interbank.v1.funding_pb2.RunBatchResponse]]:
+    ) -> _typing.Union[_funding_pb2.RunBatchResponse, _abc.Awaitable[_funding_pb2.RunBatchResponse]]:
         """Orders every row of a batch that has not been committed yet. Include an account's committed rows too, because
         a row without a row ID is recognized only by its account and amount. Balances are not checked in advance, so a
         bank may decline some rows.
@@ -219,4 +169,4 @@ class FundingServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
 
-def add_FundingServiceServicer_to_server(servicer: FundingServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_FundingServiceServicer_to_server(servicer: FundingServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -6,264 +6,286 @@ The API with which a member bank runs its own business. It concerns only the ban
 Totals in this API are decimal strings in minor units (paise for INR), because they can exceed 64 bits.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.operator_pb2
-import interbank.v1.payment_pb2
-import interbank.v1.payment_recall_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import operator_pb2 as _operator_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+from interbank.v1 import payment_recall_pb2 as _payment_recall_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class GetBankStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class GetBankStatusRequest(_message.Message):
     """The request message of `GetBankStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetBankStatusResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBankStatusRequest: typing_extensions.TypeAlias = GetBankStatusRequest
+Global___GetBankStatusRequest: _TypeAlias = GetBankStatusRequest  # noqa: Y015
 
-@typing.final
-class GetBankStatusResponse(google.protobuf.message.Message):
+@_typing.final
+class GetBankStatusResponse(_message.Message):
     """The response message of `GetBankStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    IS_CONNECTED_FIELD_NUMBER: builtins.int
-    TIME_ZONE_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    DEBTS_FIELD_NUMBER: builtins.int
-    CLAIMS_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    IS_CONNECTED_FIELD_NUMBER: _builtins.int
+    TIME_ZONE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    DEBTS_FIELD_NUMBER: _builtins.int
+    CLAIMS_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the calling bank."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of all amounts, as an ISO 4217 code such as `INR`."""
-    is_connected: builtins.bool
+    is_connected: _builtins.bool
     """True if the gateway is connected to the bank's node."""
-    time_zone: builtins.str
+    time_zone: _builtins.str
     """The cluster's time zone, as an IANA name such as `Asia/Kolkata`."""
-    @property
-    def position(self) -> interbank.v1.operator_pb2.BankPosition:
+    @_builtins.property
+    def position(self) -> _operator_pb2.BankPosition:
         """The bank's position and the use of its cap."""
 
-    @property
-    def debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OpenDebt]:
+    @_builtins.property
+    def debts(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenDebt]:
         """What the bank must pay to other banks for closed windows, oldest first."""
 
-    @property
-    def claims(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___OpenDebt]:
+    @_builtins.property
+    def claims(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenDebt]:
         """What other banks must pay to this bank for closed windows, oldest first."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.operator_pb2.CodedWarning]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedCompositeFieldContainer[_operator_pb2.CodedWarning]:
         """What needs the attention of the bank's staff."""
 
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        currency: builtins.str = ...,
-        is_connected: builtins.bool = ...,
-        time_zone: builtins.str = ...,
-        position: interbank.v1.operator_pb2.BankPosition | None = ...,
-        debts: collections.abc.Iterable[Global___OpenDebt] | None = ...,
-        claims: collections.abc.Iterable[Global___OpenDebt] | None = ...,
-        warnings: collections.abc.Iterable[interbank.v1.operator_pb2.CodedWarning] | None = ...,
+        bank: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        is_connected: _builtins.bool = ...,
+        time_zone: _builtins.str = ...,
+        position: _operator_pb2.BankPosition | None = ...,
+        debts: _abc.Iterable[Global___OpenDebt] | None = ...,
+        claims: _abc.Iterable[Global___OpenDebt] | None = ...,
+        warnings: _abc.Iterable[_operator_pb2.CodedWarning] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "claims", b"claims", "currency", b"currency", "debts", b"debts", "is_connected", b"is_connected", "position", b"position", "time_zone", b"time_zone", "warnings", b"warnings"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "claims", b"claims", "currency", b"currency", "debts", b"debts", "is_connected", b"is_connected", "position", b"position", "time_zone", b"time_zone", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBankStatusResponse: typing_extensions.TypeAlias = GetBankStatusResponse
+Global___GetBankStatusResponse: _TypeAlias = GetBankStatusResponse  # noqa: Y015
 
-@typing.final
-class OpenDebt(google.protobuf.message.Message):
+@_typing.final
+class OpenDebt(_message.Message):
     """A debt between the calling bank and another bank that has not been settled."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    OTHER_BANK_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CLOSED_AT_FIELD_NUMBER: builtins.int
-    window: builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    OTHER_BANK_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CLOSED_AT_FIELD_NUMBER: _builtins.int
+    window: _builtins.int
     """The number of the window in which the debt arose."""
-    other_bank: builtins.str
+    other_bank: _builtins.str
     """The name of the other bank."""
-    amount_minor: builtins.str
+    amount_minor: _builtins.str
     """The amount of the debt, in minor units, as a decimal string."""
-    @property
-    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def closed_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was closed."""
 
     def __init__(
         self,
         *,
-        window: builtins.int = ...,
-        other_bank: builtins.str = ...,
-        amount_minor: builtins.str = ...,
-        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        window: _builtins.int = ...,
+        other_bank: _builtins.str = ...,
+        amount_minor: _builtins.str = ...,
+        closed_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "closed_at", b"closed_at", "other_bank", b"other_bank", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "closed_at", b"closed_at", "other_bank", b"other_bank", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___OpenDebt: typing_extensions.TypeAlias = OpenDebt
+Global___OpenDebt: _TypeAlias = OpenDebt  # noqa: Y015
 
-@typing.final
-class GetBankReportRequest(google.protobuf.message.Message):
+@_typing.final
+class GetBankReportRequest(_message.Message):
     """The request message of `GetBankReport`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    window: builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    window: _builtins.int
     """The number of the window, or 0 for the window that is currently open."""
     def _unary_response(self) -> GetBankReportResponse: ...
     def __init__(
         self,
         *,
-        window: builtins.int = ...,
+        window: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBankReportRequest: typing_extensions.TypeAlias = GetBankReportRequest
+Global___GetBankReportRequest: _TypeAlias = GetBankReportRequest  # noqa: Y015
 
-@typing.final
-class GetBankReportResponse(google.protobuf.message.Message):
+@_typing.final
+class GetBankReportResponse(_message.Message):
     """The response message of `GetBankReport`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    OPENED_AT_FIELD_NUMBER: builtins.int
-    CLOSED_AT_FIELD_NUMBER: builtins.int
-    IS_RECOVERED_FIELD_NUMBER: builtins.int
-    COUNTERPARTIES_FIELD_NUMBER: builtins.int
-    WITHIN_COUNT_FIELD_NUMBER: builtins.int
-    WITHIN_MINOR_FIELD_NUMBER: builtins.int
-    ITEMS_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    window: builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    OPENED_AT_FIELD_NUMBER: _builtins.int
+    CLOSED_AT_FIELD_NUMBER: _builtins.int
+    IS_RECOVERED_FIELD_NUMBER: _builtins.int
+    COUNTERPARTIES_FIELD_NUMBER: _builtins.int
+    WITHIN_COUNT_FIELD_NUMBER: _builtins.int
+    WITHIN_MINOR_FIELD_NUMBER: _builtins.int
+    ITEMS_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    window: _builtins.int
     """The number of the window."""
-    is_recovered: builtins.bool
+    is_recovered: _builtins.bool
     """True if this window is a substitute for windows that were lost with the gateway's database. It contains only
     the amounts that those windows had settled, and no transactions.
     """
-    within_count: builtins.int
+    within_count: _builtins.int
     """The number of transfers between two accounts at the calling bank."""
-    within_minor: builtins.str
+    within_minor: _builtins.str
     """The total of those transfers, in minor units, as a decimal string."""
-    items_page_token: builtins.str
+    items_page_token: _builtins.str
     """Pass this value as `page_token` to `ListBankPayments`, together with the `window`, to list exactly the
     transfers that this report counts, even if the window is still open.
     """
-    @property
-    def opened_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def opened_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was opened. It is not set for the first window."""
 
-    @property
-    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def closed_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was closed. It is not set while the window is open."""
 
-    @property
-    def counterparties(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CounterpartyTotals]:
+    @_builtins.property
+    def counterparties(self) -> _containers.RepeatedCompositeFieldContainer[Global___CounterpartyTotals]:
         """The bank's transfers with each other bank, ordered by name."""
 
     def __init__(
         self,
         *,
-        window: builtins.int = ...,
-        opened_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        is_recovered: builtins.bool = ...,
-        counterparties: collections.abc.Iterable[Global___CounterpartyTotals] | None = ...,
-        within_count: builtins.int = ...,
-        within_minor: builtins.str = ...,
-        items_page_token: builtins.str = ...,
+        window: _builtins.int = ...,
+        opened_at: _timestamp_pb2.Timestamp | None = ...,
+        closed_at: _timestamp_pb2.Timestamp | None = ...,
+        is_recovered: _builtins.bool = ...,
+        counterparties: _abc.Iterable[Global___CounterpartyTotals] | None = ...,
+        within_count: _builtins.int = ...,
+        within_minor: _builtins.str = ...,
+        items_page_token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["closed_at", b"closed_at", "counterparties", b"counterparties", "is_recovered", b"is_recovered", "items_page_token", b"items_page_token", "opened_at", b"opened_at", "window", b"window", "within_count", b"within_count", "within_minor", b"within_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "counterparties", b"counterparties", "is_recovered", b"is_recovered", "items_page_token", b"items_page_token", "opened_at", b"opened_at", "window", b"window", "within_count", b"within_count", "within_minor", b"within_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBankReportResponse: typing_extensions.TypeAlias = GetBankReportResponse
+Global___GetBankReportResponse: _TypeAlias = GetBankReportResponse  # noqa: Y015
 
-@typing.final
-class CounterpartyTotals(google.protobuf.message.Message):
+@_typing.final
+class CounterpartyTotals(_message.Message):
     """The transfers between the customers of the calling bank and those of one other bank in a settlement window."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OTHER_BANK_FIELD_NUMBER: builtins.int
-    OUT_COUNT_FIELD_NUMBER: builtins.int
-    OUT_MINOR_FIELD_NUMBER: builtins.int
-    IN_COUNT_FIELD_NUMBER: builtins.int
-    IN_MINOR_FIELD_NUMBER: builtins.int
-    NET_MINOR_FIELD_NUMBER: builtins.int
-    IS_SETTLED_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    other_bank: builtins.str
+    OTHER_BANK_FIELD_NUMBER: _builtins.int
+    OUT_COUNT_FIELD_NUMBER: _builtins.int
+    OUT_MINOR_FIELD_NUMBER: _builtins.int
+    IN_COUNT_FIELD_NUMBER: _builtins.int
+    IN_MINOR_FIELD_NUMBER: _builtins.int
+    NET_MINOR_FIELD_NUMBER: _builtins.int
+    IS_SETTLED_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    other_bank: _builtins.str
     """The name of the other bank."""
-    out_count: builtins.int
+    out_count: _builtins.int
     """The number of transfers to the other bank."""
-    out_minor: builtins.str
+    out_minor: _builtins.str
     """The total of the transfers to the other bank, in minor units, as a decimal string."""
-    in_count: builtins.int
+    in_count: _builtins.int
     """The number of transfers from the other bank."""
-    in_minor: builtins.str
+    in_minor: _builtins.str
     """The total of the transfers from the other bank, in minor units, as a decimal string."""
-    net_minor: builtins.str
+    net_minor: _builtins.str
     """`in_minor` minus `out_minor`, as a decimal string. It is the calling bank's claim if it is positive, and its
     debt if it is negative.
     """
-    is_settled: builtins.bool
+    is_settled: _builtins.bool
     """True if the window is closed, and that claim or debt has been settled."""
-    reference: builtins.str
+    reference: _builtins.str
     """The reference with which it was settled. It is empty until then, or if a recovery has lost it."""
     def __init__(
         self,
         *,
-        other_bank: builtins.str = ...,
-        out_count: builtins.int = ...,
-        out_minor: builtins.str = ...,
-        in_count: builtins.int = ...,
-        in_minor: builtins.str = ...,
-        net_minor: builtins.str = ...,
-        is_settled: builtins.bool = ...,
-        reference: builtins.str = ...,
+        other_bank: _builtins.str = ...,
+        out_count: _builtins.int = ...,
+        out_minor: _builtins.str = ...,
+        in_count: _builtins.int = ...,
+        in_minor: _builtins.str = ...,
+        net_minor: _builtins.str = ...,
+        is_settled: _builtins.bool = ...,
+        reference: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_settled", b"is_settled", "net_minor", b"net_minor", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor", "reference", b"reference"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_settled", b"is_settled", "net_minor", b"net_minor", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CounterpartyTotals: typing_extensions.TypeAlias = CounterpartyTotals
+Global___CounterpartyTotals: _TypeAlias = CounterpartyTotals  # noqa: Y015
 
-@typing.final
-class ConfirmClaimRequest(google.protobuf.message.Message):
+@_typing.final
+class ConfirmClaimRequest(_message.Message):
     """The request message of `ConfirmClaim`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    DEBTOR_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    window: builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    DEBTOR_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    window: _builtins.int
     """The number of the window in which the claim arose. Required."""
-    debtor: builtins.str
+    debtor: _builtins.str
     """The name of the bank that has paid. Required."""
-    reference: builtins.str
+    reference: _builtins.str
     """A reference to the transfer that paid the claim outside the cluster: up to 140 characters on one line. The
     debtor and the operator can read it. Required.
     """
@@ -271,87 +293,94 @@ class ConfirmClaimRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        window: builtins.int = ...,
-        debtor: builtins.str = ...,
-        reference: builtins.str = ...,
+        window: _builtins.int = ...,
+        debtor: _builtins.str = ...,
+        reference: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["debtor", b"debtor", "reference", b"reference", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["debtor", b"debtor", "reference", b"reference", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmClaimRequest: typing_extensions.TypeAlias = ConfirmClaimRequest
+Global___ConfirmClaimRequest: _TypeAlias = ConfirmClaimRequest  # noqa: Y015
 
-@typing.final
-class ConfirmClaimResponse(google.protobuf.message.Message):
+@_typing.final
+class ConfirmClaimResponse(_message.Message):
     """The response message of `ConfirmClaim`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREDITOR_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    SETTLED_AT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    creditor: builtins.str
+    CREDITOR_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    SETTLED_AT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    creditor: _builtins.str
     """The name of the calling bank."""
-    amount_minor: builtins.str
+    amount_minor: _builtins.str
     """The amount of the claim, in minor units, as a decimal string."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the claim, as an ISO 4217 code such as `INR`."""
-    reference: builtins.str
+    reference: _builtins.str
     """The reference with which the claim was first confirmed. It is empty if a recovery has lost it."""
-    replayed: builtins.bool
+    replayed: _builtins.bool
     """True if the claim was already settled, so this call changed nothing."""
-    @property
-    def settled_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def settled_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the claim was settled. It may be missing for a window that a recovery has replaced."""
 
     def __init__(
         self,
         *,
-        creditor: builtins.str = ...,
-        amount_minor: builtins.str = ...,
-        currency: builtins.str = ...,
-        reference: builtins.str = ...,
-        settled_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        replayed: builtins.bool = ...,
+        creditor: _builtins.str = ...,
+        amount_minor: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        settled_at: _timestamp_pb2.Timestamp | None = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["settled_at", b"settled_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor", b"creditor", "currency", b"currency", "reference", b"reference", "replayed", b"replayed", "settled_at", b"settled_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settled_at", b"settled_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "creditor", b"creditor", "currency", b"currency", "reference", b"reference", "replayed", b"replayed", "settled_at", b"settled_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmClaimResponse: typing_extensions.TypeAlias = ConfirmClaimResponse
+Global___ConfirmClaimResponse: _TypeAlias = ConfirmClaimResponse  # noqa: Y015
 
-@typing.final
-class ListBankPaymentsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListBankPaymentsRequest(_message.Message):
     """The request message of `ListBankPayments`. A transaction must match every filter that is set."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    SHORT_REFERENCE_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    DECIDED_FROM_US_FIELD_NUMBER: builtins.int
-    DECIDED_BEFORE_US_FIELD_NUMBER: builtins.int
-    INCLUDE_ALL_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    SHORT_REFERENCE_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    DECIDED_FROM_US_FIELD_NUMBER: _builtins.int
+    DECIDED_BEFORE_US_FIELD_NUMBER: _builtins.int
+    INCLUDE_ALL_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The maximum number of transactions to return. The default and the maximum are both 1,000."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
-    window: builtins.int
+    window: _builtins.int
     """The number of the settlement window, or 0 for all windows."""
-    account: builtins.str
+    account: _builtins.str
     """An account at the calling bank, written as `user` or `user@BANK`."""
-    short_reference: builtins.str
+    short_reference: _builtins.str
     """The six digits on a receipt, such as `664-846`. Several transactions can have the same reference."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """A transaction ID, or a bare payment ID, which matches the transactions of every initiator who has used it."""
-    decided_from_us: builtins.int
+    decided_from_us: _builtins.int
     """The earliest time of the decision, as Unix time in microseconds, or 0 for no limit."""
-    decided_before_us: builtins.int
+    decided_before_us: _builtins.int
     """The time before which the decision was made, as Unix time in microseconds, or 0 for no limit."""
-    include_all: builtins.bool
+    include_all: _builtins.bool
     """By default, only the committed transfers between customers are listed, which are those that a report counts.
     If true, so are authorizations, deposits, withdrawals, settlements, changes to accounts, and the declined
     transactions on which the bank was asked to vote.
@@ -361,131 +390,143 @@ class ListBankPaymentsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        window: builtins.int = ...,
-        account: builtins.str = ...,
-        short_reference: builtins.str = ...,
-        transaction_id: builtins.str = ...,
-        decided_from_us: builtins.int = ...,
-        decided_before_us: builtins.int = ...,
-        include_all: builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        window: _builtins.int = ...,
+        account: _builtins.str = ...,
+        short_reference: _builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        decided_from_us: _builtins.int = ...,
+        decided_before_us: _builtins.int = ...,
+        include_all: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "include_all", b"include_all", "page_size", b"page_size", "page_token", b"page_token", "short_reference", b"short_reference", "transaction_id", b"transaction_id", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "include_all", b"include_all", "page_size", b"page_size", "page_token", b"page_token", "short_reference", b"short_reference", "transaction_id", b"transaction_id", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListBankPaymentsRequest: typing_extensions.TypeAlias = ListBankPaymentsRequest
+Global___ListBankPaymentsRequest: _TypeAlias = ListBankPaymentsRequest  # noqa: Y015
 
-@typing.final
-class ListBankPaymentsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListBankPaymentsResponse(_message.Message):
     """The response message of `ListBankPayments`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    PAYMENTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    @property
-    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankPayment]:
+    @_builtins.property
+    def payments(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankPayment]:
         """The transactions on this page, newest first. A page can be empty although more pages follow."""
 
     def __init__(
         self,
         *,
-        payments: collections.abc.Iterable[Global___BankPayment] | None = ...,
-        next_page_token: builtins.str = ...,
+        payments: _abc.Iterable[Global___BankPayment] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "payments", b"payments"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "payments", b"payments"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListBankPaymentsResponse: typing_extensions.TypeAlias = ListBankPaymentsResponse
+Global___ListBankPaymentsResponse: _TypeAlias = ListBankPaymentsResponse  # noqa: Y015
 
-@typing.final
-class BankPayment(google.protobuf.message.Message):
+@_typing.final
+class BankPayment(_message.Message):
     """A transaction as one of its banks sees it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    LEDGER_REFERENCE_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    DECIDED_AT_US_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    ORIGINAL_TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    IS_REVERSAL_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    LEDGER_REFERENCE_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    DECIDED_AT_US_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    ORIGINAL_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    IS_REVERSAL_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
     """The transaction ID, which begins with `txn_`."""
-    ledger_reference: builtins.str
+    ledger_reference: _builtins.str
     """The payment ID and the initiator, separated by a space. In a bank's own ledger, these are the first two words
     of the `reference` of each transfer that this transaction caused.
     """
-    window: builtins.int
+    window: _builtins.int
     """The number of the settlement window that contains the decision."""
-    decided_at_us: builtins.int
+    decided_at_us: _builtins.int
     """The time of the decision, as Unix time in microseconds."""
-    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    kind: _payment_pb2.TransactionKind.ValueType
     """The kind of the transaction."""
-    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    outcome: _payment_pb2.Outcome.ValueType
     """Whether the transaction was committed or declined."""
-    reason: interbank.v1.payment_pb2.DeclineReason.ValueType
+    reason: _payment_pb2.DeclineReason.ValueType
     """The reason for a decline. It is set only if no other bank took part, because it may concern that bank."""
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The account that pays, written as `user@BANK`, or as `@BANK` for a bank itself. In a settlement, it is the
     debtor.
     """
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The account that is paid, in the same form. In a settlement, it is the creditor."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount of the transaction, in minor units."""
-    original_transaction_id: builtins.str
+    original_transaction_id: _builtins.str
     """For a refund, or the end of an authorization, the transaction ID of the original transaction."""
-    is_reversal: builtins.bool
+    is_reversal: _builtins.bool
     """True if this is a refund that the operator has ordered."""
-    memo: builtins.str
+    memo: _builtins.str
     """The customer's memo. It is set only if the operator lets this bank read memos."""
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        ledger_reference: builtins.str = ...,
-        window: builtins.int = ...,
-        decided_at_us: builtins.int = ...,
-        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
-        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
-        reason: interbank.v1.payment_pb2.DeclineReason.ValueType = ...,
-        payer_account: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        original_transaction_id: builtins.str = ...,
-        is_reversal: builtins.bool = ...,
-        memo: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        ledger_reference: _builtins.str = ...,
+        window: _builtins.int = ...,
+        decided_at_us: _builtins.int = ...,
+        kind: _payment_pb2.TransactionKind.ValueType = ...,
+        outcome: _payment_pb2.Outcome.ValueType = ...,
+        reason: _payment_pb2.DeclineReason.ValueType = ...,
+        payer_account: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        original_transaction_id: _builtins.str = ...,
+        is_reversal: _builtins.bool = ...,
+        memo: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "decided_at_us", b"decided_at_us", "is_reversal", b"is_reversal", "kind", b"kind", "ledger_reference", b"ledger_reference", "memo", b"memo", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "transaction_id", b"transaction_id", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "decided_at_us", b"decided_at_us", "is_reversal", b"is_reversal", "kind", b"kind", "ledger_reference", b"ledger_reference", "memo", b"memo", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "transaction_id", b"transaction_id", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankPayment: typing_extensions.TypeAlias = BankPayment
+Global___BankPayment: _TypeAlias = BankPayment  # noqa: Y015
 
-@typing.final
-class RecallPaymentRequest(google.protobuf.message.Message):
+@_typing.final
+class RecallPaymentRequest(_message.Message):
     """The request message of `RecallPayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    NOTE_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
     """The transaction ID of the payment, capture or charge. Required."""
-    reason: interbank.v1.payment_recall_pb2.PaymentRecallReason.ValueType
+    reason: _payment_recall_pb2.PaymentRecallReason.ValueType
     """Why the payment is recalled. Required."""
-    note: builtins.str
+    note: _builtins.str
     """What the other bank and the operator should know: up to 140 characters on one line."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """Up to 64 printable ASCII characters. A retry with the same key returns the same recall, even after that recall
     has ended.
     """
@@ -493,174 +534,203 @@ class RecallPaymentRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        reason: interbank.v1.payment_recall_pb2.PaymentRecallReason.ValueType = ...,
-        note: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        reason: _payment_recall_pb2.PaymentRecallReason.ValueType = ...,
+        note: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "note", b"note", "reason", b"reason", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "note", b"note", "reason", b"reason", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecallPaymentRequest: typing_extensions.TypeAlias = RecallPaymentRequest
+Global___RecallPaymentRequest: _TypeAlias = RecallPaymentRequest  # noqa: Y015
 
-@typing.final
-class RecallPaymentResponse(google.protobuf.message.Message):
+@_typing.final
+class RecallPaymentResponse(_message.Message):
     """The response message of `RecallPayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_FIELD_NUMBER: builtins.int
-    @property
-    def recall(self) -> interbank.v1.payment_recall_pb2.PaymentRecall:
+    RECALL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def recall(self) -> _payment_recall_pb2.PaymentRecall:
         """The recall."""
 
     def __init__(
         self,
         *,
-        recall: interbank.v1.payment_recall_pb2.PaymentRecall | None = ...,
+        recall: _payment_recall_pb2.PaymentRecall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecallPaymentResponse: typing_extensions.TypeAlias = RecallPaymentResponse
+Global___RecallPaymentResponse: _TypeAlias = RecallPaymentResponse  # noqa: Y015
 
-@typing.final
-class ListBankRecallsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListBankRecallsRequest(_message.Message):
     """The request message of `ListBankRecalls`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WAITING_ONLY_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    waiting_only: builtins.bool
+    WAITING_ONLY_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    waiting_only: _builtins.bool
     """True to return only the recalls that are open or accepted. A page can then be empty although more follow."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """If set, only the recalls of the payment with this transaction ID are returned."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page, or empty for the first page."""
     def _unary_response(self) -> ListBankRecallsResponse: ...
     def _paged_response(self) -> ListBankRecallsResponse: ...
     def __init__(
         self,
         *,
-        waiting_only: builtins.bool = ...,
-        transaction_id: builtins.str = ...,
-        page_token: builtins.str = ...,
+        waiting_only: _builtins.bool = ...,
+        transaction_id: _builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_token", b"page_token", "transaction_id", b"transaction_id", "waiting_only", b"waiting_only"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_token", b"page_token", "transaction_id", b"transaction_id", "waiting_only", b"waiting_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListBankRecallsRequest: typing_extensions.TypeAlias = ListBankRecallsRequest
+Global___ListBankRecallsRequest: _TypeAlias = ListBankRecallsRequest  # noqa: Y015
 
-@typing.final
-class ListBankRecallsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListBankRecallsResponse(_message.Message):
     """The response message of `ListBankRecalls`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALLS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    RECALLS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. It is empty on the last page."""
-    @property
-    def recalls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.payment_recall_pb2.PaymentRecall]:
+    @_builtins.property
+    def recalls(self) -> _containers.RepeatedCompositeFieldContainer[_payment_recall_pb2.PaymentRecall]:
         """Up to 200 recalls."""
 
     def __init__(
         self,
         *,
-        recalls: collections.abc.Iterable[interbank.v1.payment_recall_pb2.PaymentRecall] | None = ...,
-        next_page_token: builtins.str = ...,
+        recalls: _abc.Iterable[_payment_recall_pb2.PaymentRecall] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "recalls", b"recalls"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "recalls", b"recalls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListBankRecallsResponse: typing_extensions.TypeAlias = ListBankRecallsResponse
+Global___ListBankRecallsResponse: _TypeAlias = ListBankRecallsResponse  # noqa: Y015
 
-@typing.final
-class AcceptRecallRequest(google.protobuf.message.Message):
+@_typing.final
+class AcceptRecallRequest(_message.Message):
     """The request message of `AcceptRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_ID_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    recall_id: builtins.str
+    RECALL_ID_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    recall_id: _builtins.str
     """The ID of the recall. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to return, in minor units. The default is everything that has not been refunded."""
     def _unary_response(self) -> AcceptRecallResponse: ...
     def __init__(
         self,
         *,
-        recall_id: builtins.str = ...,
-        amount_minor: builtins.int | None = ...,
+        recall_id: _builtins.str = ...,
+        amount_minor: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "recall_id", b"recall_id"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "recall_id", b"recall_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount_minor: _TypeAlias = _typing.Literal["amount_minor"]  # noqa: Y015
+    _WhichOneofArgType__amount_minor: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount_minor) -> _WhichOneofReturnType__amount_minor | None: ...
 
-Global___AcceptRecallRequest: typing_extensions.TypeAlias = AcceptRecallRequest
+Global___AcceptRecallRequest: _TypeAlias = AcceptRecallRequest  # noqa: Y015
 
-@typing.final
-class AcceptRecallResponse(google.protobuf.message.Message):
+@_typing.final
+class AcceptRecallResponse(_message.Message):
     """The response message of `AcceptRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_FIELD_NUMBER: builtins.int
-    @property
-    def recall(self) -> interbank.v1.payment_recall_pb2.PaymentRecall:
+    RECALL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def recall(self) -> _payment_recall_pb2.PaymentRecall:
         """The recall in its new state."""
 
     def __init__(
         self,
         *,
-        recall: interbank.v1.payment_recall_pb2.PaymentRecall | None = ...,
+        recall: _payment_recall_pb2.PaymentRecall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AcceptRecallResponse: typing_extensions.TypeAlias = AcceptRecallResponse
+Global___AcceptRecallResponse: _TypeAlias = AcceptRecallResponse  # noqa: Y015
 
-@typing.final
-class RefuseRecallRequest(google.protobuf.message.Message):
+@_typing.final
+class RefuseRecallRequest(_message.Message):
     """The request message of `RefuseRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    recall_id: builtins.str
+    RECALL_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    recall_id: _builtins.str
     """The ID of the recall. Required."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, which the other bank and the operator see: up to 140 characters on one line. Required."""
     def _unary_response(self) -> RefuseRecallResponse: ...
     def __init__(
         self,
         *,
-        recall_id: builtins.str = ...,
-        reason: builtins.str = ...,
+        recall_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["reason", b"reason", "recall_id", b"recall_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "recall_id", b"recall_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RefuseRecallRequest: typing_extensions.TypeAlias = RefuseRecallRequest
+Global___RefuseRecallRequest: _TypeAlias = RefuseRecallRequest  # noqa: Y015
 
-@typing.final
-class RefuseRecallResponse(google.protobuf.message.Message):
+@_typing.final
+class RefuseRecallResponse(_message.Message):
     """The response message of `RefuseRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_FIELD_NUMBER: builtins.int
-    @property
-    def recall(self) -> interbank.v1.payment_recall_pb2.PaymentRecall:
+    RECALL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def recall(self) -> _payment_recall_pb2.PaymentRecall:
         """The recall in its new state."""
 
     def __init__(
         self,
         *,
-        recall: interbank.v1.payment_recall_pb2.PaymentRecall | None = ...,
+        recall: _payment_recall_pb2.PaymentRecall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RefuseRecallResponse: typing_extensions.TypeAlias = RefuseRecallResponse
+Global___RefuseRecallResponse: _TypeAlias = RefuseRecallResponse  # noqa: Y015

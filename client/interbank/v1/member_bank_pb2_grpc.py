@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import member_bank_pb2 as interbank_dot_v1_dot_member__bank__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/member_bank_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/member_bank_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class MemberBankServiceStub(object):
+class MemberBankServiceStub:
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -81,7 +81,7 @@ class MemberBankServiceStub(object):
                 _registered_method=True)
 
 
-class MemberBankServiceServicer(object):
+class MemberBankServiceServicer:
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -228,7 +228,7 @@ def add_MemberBankServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class MemberBankService(object):
+class MemberBankService:
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`

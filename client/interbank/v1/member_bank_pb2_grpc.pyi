@@ -6,157 +6,30 @@ The API with which a member bank runs its own business. It concerns only the ban
 Totals in this API are decimal strings in minor units (paise for INR), because they can exceed 64 bits.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.member_bank_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import member_bank_pb2 as _member_bank_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_MemberBankServiceGetBankStatusType = typing_extensions.TypeVar(
-    '_MemberBankServiceGetBankStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankStatusRequest,
-        interbank.v1.member_bank_pb2.GetBankStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankStatusRequest,
-        interbank.v1.member_bank_pb2.GetBankStatusResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankStatusRequest,
-        interbank.v1.member_bank_pb2.GetBankStatusResponse,
-    ],
-)
 
-_MemberBankServiceGetBankReportType = typing_extensions.TypeVar(
-    '_MemberBankServiceGetBankReportType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankReportRequest,
-        interbank.v1.member_bank_pb2.GetBankReportResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankReportRequest,
-        interbank.v1.member_bank_pb2.GetBankReportResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankReportRequest,
-        interbank.v1.member_bank_pb2.GetBankReportResponse,
-    ],
-)
-
-_MemberBankServiceConfirmClaimType = typing_extensions.TypeVar(
-    '_MemberBankServiceConfirmClaimType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
-        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
-        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
-        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
-    ],
-)
-
-_MemberBankServiceListBankPaymentsType = typing_extensions.TypeVar(
-    '_MemberBankServiceListBankPaymentsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
-        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
-        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
-        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
-    ],
-)
-
-_MemberBankServiceRecallPaymentType = typing_extensions.TypeVar(
-    '_MemberBankServiceRecallPaymentType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RecallPaymentRequest,
-        interbank.v1.member_bank_pb2.RecallPaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RecallPaymentRequest,
-        interbank.v1.member_bank_pb2.RecallPaymentResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RecallPaymentRequest,
-        interbank.v1.member_bank_pb2.RecallPaymentResponse,
-    ],
-)
-
-_MemberBankServiceListBankRecallsType = typing_extensions.TypeVar(
-    '_MemberBankServiceListBankRecallsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
-        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
-        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
-        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
-    ],
-)
-
-_MemberBankServiceAcceptRecallType = typing_extensions.TypeVar(
-    '_MemberBankServiceAcceptRecallType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.AcceptRecallRequest,
-        interbank.v1.member_bank_pb2.AcceptRecallResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.AcceptRecallRequest,
-        interbank.v1.member_bank_pb2.AcceptRecallResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.AcceptRecallRequest,
-        interbank.v1.member_bank_pb2.AcceptRecallResponse,
-    ],
-)
-
-_MemberBankServiceRefuseRecallType = typing_extensions.TypeVar(
-    '_MemberBankServiceRefuseRecallType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RefuseRecallRequest,
-        interbank.v1.member_bank_pb2.RefuseRecallResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RefuseRecallRequest,
-        interbank.v1.member_bank_pb2.RefuseRecallResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RefuseRecallRequest,
-        interbank.v1.member_bank_pb2.RefuseRecallResponse,
-    ],
-)
-
-class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, _MemberBankServiceGetBankReportType, _MemberBankServiceConfirmClaimType, _MemberBankServiceListBankPaymentsType, _MemberBankServiceRecallPaymentType, _MemberBankServiceListBankRecallsType, _MemberBankServiceAcceptRecallType, _MemberBankServiceRefuseRecallType]):
+class MemberBankServiceStub:
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -164,89 +37,19 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
     or the position of another bank.
     """
 
-    @typing.overload
-    def __init__(self: MemberBankServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.GetBankStatusRequest,
-            interbank.v1.member_bank_pb2.GetBankStatusResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.GetBankReportRequest,
-            interbank.v1.member_bank_pb2.GetBankReportResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.ConfirmClaimRequest,
-            interbank.v1.member_bank_pb2.ConfirmClaimResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
-            interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.RecallPaymentRequest,
-            interbank.v1.member_bank_pb2.RecallPaymentResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.ListBankRecallsRequest,
-            interbank.v1.member_bank_pb2.ListBankRecallsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.AcceptRecallRequest,
-            interbank.v1.member_bank_pb2.AcceptRecallResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.RefuseRecallRequest,
-            interbank.v1.member_bank_pb2.RefuseRecallResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: MemberBankServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.GetBankStatusRequest,
-            interbank.v1.member_bank_pb2.GetBankStatusResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.GetBankReportRequest,
-            interbank.v1.member_bank_pb2.GetBankReportResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.ConfirmClaimRequest,
-            interbank.v1.member_bank_pb2.ConfirmClaimResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
-            interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.RecallPaymentRequest,
-            interbank.v1.member_bank_pb2.RecallPaymentResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.ListBankRecallsRequest,
-            interbank.v1.member_bank_pb2.ListBankRecallsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.AcceptRecallRequest,
-            interbank.v1.member_bank_pb2.AcceptRecallResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.member_bank_pb2.RefuseRecallRequest,
-            interbank.v1.member_bank_pb2.RefuseRecallResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetBankStatus: _MemberBankServiceGetBankStatusType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> MemberBankServiceAsyncStub: ...
+    GetBankStatus: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.GetBankStatusRequest, _member_bank_pb2.GetBankStatusResponse]
     """Returns the bank's position, the use of its cap, and its open debts and claims. It works even if the bank's
     node is down. That node reports its own state in `NodeService.GetOwnStatus`.
     """
-
-    GetBankReport: _MemberBankServiceGetBankReportType
+    GetBankReport: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.GetBankReportRequest, _member_bank_pb2.GetBankReportResponse]
     """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
     with `NOT_FOUND` if the window does not exist yet.
     """
-
-    ConfirmClaim: _MemberBankServiceConfirmClaimType
+    ConfirmClaim: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.ConfirmClaimRequest, _member_bank_pb2.ConfirmClaimResponse]
     """Confirms that another bank has paid the calling bank's claim of a closed window, and clears that debt in the
     ledgers of both banks. This cannot be undone. If the claim is already settled, the call changes nothing.
 
@@ -257,8 +60,7 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
       unsettled debt in an earlier window.
     - `UNAVAILABLE`: the node of one of the two banks is unavailable. Repeat the request.
     """
-
-    ListBankPayments: _MemberBankServiceListBankPaymentsType
+    ListBankPayments: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.ListBankPaymentsRequest, _member_bank_pb2.ListBankPaymentsResponse]
     """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
     banks is treated exactly like one that does not exist.
 
@@ -267,8 +69,7 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
     - `NOT_FOUND`: the window does not exist yet.
     - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
     """
-
-    RecallPayment: _MemberBankServiceRecallPaymentType
+    RecallPayment: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.RecallPaymentRequest, _member_bank_pb2.RecallPaymentResponse]
     """Asks the payee's bank to return a payment of one of the calling bank's customers. It moves no money. While a
     recall with the same reason and note is waiting, the call returns that recall.
 
@@ -278,11 +79,9 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
     - `FAILED_PRECONDITION`: the transaction is no payment from this bank to another bank, is 13 months old, has been
       refunded in full, or has another recall waiting, or a limit on the number of recalls is reached.
     """
-
-    ListBankRecalls: _MemberBankServiceListBankRecallsType
+    ListBankRecalls: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.ListBankRecallsRequest, _member_bank_pb2.ListBankRecallsResponse]
     """Returns a page of the recalls that the bank has requested or has been asked to answer, newest first."""
-
-    AcceptRecall: _MemberBankServiceAcceptRecallType
+    AcceptRecall: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.AcceptRecallRequest, _member_bank_pb2.AcceptRecallResponse]
     """Accepts a recall as the payee's bank. If the bank keeps its own ledger, the reversal runs at once. Otherwise it
     waits until an operator confirms it. A repeat never returns money twice. If the reversal is declined, the recall
     is open again, and has a `decline`.
@@ -294,46 +93,11 @@ class MemberBankServiceStub(typing.Generic[_MemberBankServiceGetBankStatusType, 
     - `FAILED_PRECONDITION`: the recall has ended or has another answer, or too little is left to refund.
     - `UNAVAILABLE`: a bank is unavailable. The acceptance may have been recorded, so retry the call.
     """
-
-    RefuseRecall: _MemberBankServiceRefuseRecallType
+    RefuseRecall: _grpc.UnaryUnaryMultiCallable[_member_bank_pb2.RefuseRecallRequest, _member_bank_pb2.RefuseRecallResponse]
     """Refuses a recall as the payee's bank. A repeat changes nothing. It has the errors of `AcceptRecall`."""
 
-MemberBankServiceAsyncStub: typing_extensions.TypeAlias = MemberBankServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankStatusRequest,
-        interbank.v1.member_bank_pb2.GetBankStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.GetBankReportRequest,
-        interbank.v1.member_bank_pb2.GetBankReportResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ConfirmClaimRequest,
-        interbank.v1.member_bank_pb2.ConfirmClaimResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
-        interbank.v1.member_bank_pb2.ListBankPaymentsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RecallPaymentRequest,
-        interbank.v1.member_bank_pb2.RecallPaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.ListBankRecallsRequest,
-        interbank.v1.member_bank_pb2.ListBankRecallsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.AcceptRecallRequest,
-        interbank.v1.member_bank_pb2.AcceptRecallResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.member_bank_pb2.RefuseRecallRequest,
-        interbank.v1.member_bank_pb2.RefuseRecallResponse,
-    ],
-]
-
-class MemberBankServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class MemberBankServiceAsyncStub(MemberBankServiceStub):
     """Serves a member bank with what concerns that bank alone. The gateway serves it.
 
     The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
@@ -341,32 +105,96 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
     or the position of another bank.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetBankStatus: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.GetBankStatusRequest, _member_bank_pb2.GetBankStatusResponse]  # type: ignore[assignment]
+    """Returns the bank's position, the use of its cap, and its open debts and claims. It works even if the bank's
+    node is down. That node reports its own state in `NodeService.GetOwnStatus`.
+    """
+    GetBankReport: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.GetBankReportRequest, _member_bank_pb2.GetBankReportResponse]  # type: ignore[assignment]
+    """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
+    with `NOT_FOUND` if the window does not exist yet.
+    """
+    ConfirmClaim: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.ConfirmClaimRequest, _member_bank_pb2.ConfirmClaimResponse]  # type: ignore[assignment]
+    """Confirms that another bank has paid the calling bank's claim of a closed window, and clears that debt in the
+    ledgers of both banks. This cannot be undone. If the claim is already settled, the call changes nothing.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet, or it contains no debt between the two banks.
+    - `FAILED_PRECONDITION`: the window is still open, the calling bank is the debtor, or the two banks have an
+      unsettled debt in an earlier window.
+    - `UNAVAILABLE`: the node of one of the two banks is unavailable. Repeat the request.
+    """
+    ListBankPayments: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.ListBankPaymentsRequest, _member_bank_pb2.ListBankPaymentsResponse]  # type: ignore[assignment]
+    """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
+    banks is treated exactly like one that does not exist.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet.
+    - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
+    """
+    RecallPayment: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.RecallPaymentRequest, _member_bank_pb2.RecallPaymentResponse]  # type: ignore[assignment]
+    """Asks the payee's bank to return a payment of one of the calling bank's customers. It moves no money. While a
+    recall with the same reason and note is waiting, the call returns that recall.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank took part in no committed transaction with this ID.
+    - `FAILED_PRECONDITION`: the transaction is no payment from this bank to another bank, is 13 months old, has been
+      refunded in full, or has another recall waiting, or a limit on the number of recalls is reached.
+    """
+    ListBankRecalls: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.ListBankRecallsRequest, _member_bank_pb2.ListBankRecallsResponse]  # type: ignore[assignment]
+    """Returns a page of the recalls that the bank has requested or has been asked to answer, newest first."""
+    AcceptRecall: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.AcceptRecallRequest, _member_bank_pb2.AcceptRecallResponse]  # type: ignore[assignment]
+    """Accepts a recall as the payee's bank. If the bank keeps its own ledger, the reversal runs at once. Otherwise it
+    waits until an operator confirms it. A repeat never returns money twice. If the reversal is declined, the recall
+    is open again, and has a `decline`.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank has no recall with this ID.
+    - `PERMISSION_DENIED`: the bank has requested this recall.
+    - `FAILED_PRECONDITION`: the recall has ended or has another answer, or too little is left to refund.
+    - `UNAVAILABLE`: a bank is unavailable. The acceptance may have been recorded, so retry the call.
+    """
+    RefuseRecall: _aio.UnaryUnaryMultiCallable[_member_bank_pb2.RefuseRecallRequest, _member_bank_pb2.RefuseRecallResponse]  # type: ignore[assignment]
+    """Refuses a recall as the payee's bank. A repeat changes nothing. It has the errors of `AcceptRecall`."""
+
+class MemberBankServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Serves a member bank with what concerns that bank alone. The gateway serves it.
+
+    The caller's certificate identifies the bank, so no request names it. Every call fails with `PERMISSION_DENIED`
+    if that bank is not admitted to the cluster. No response reveals a transaction in which the bank took no part,
+    or the position of another bank.
+    """
+
+    @_abc_1.abstractmethod
     def GetBankStatus(
         self,
-        request: interbank.v1.member_bank_pb2.GetBankStatusRequest,
+        request: _member_bank_pb2.GetBankStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.GetBankStatusResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.GetBankStatusResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.GetBankStatusResponse, _abc.Awaitable[_member_bank_pb2.GetBankStatusResponse]]:
         """Returns the bank's position, the use of its cap, and its open debts and claims. It works even if the bank's
         node is down. That node reports its own state in `NodeService.GetOwnStatus`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetBankReport(
         self,
-        request: interbank.v1.member_bank_pb2.GetBankReportRequest,
+        request: _member_bank_pb2.GetBankReportRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.GetBankReportResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.GetBankReportResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.GetBankReportResponse, _abc.Awaitable[_member_bank_pb2.GetBankReportResponse]]:
         """Returns the bank's part of a settlement window. The totals of a closed window never change. The call fails
         with `NOT_FOUND` if the window does not exist yet.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ConfirmClaim(
         self,
-        request: interbank.v1.member_bank_pb2.ConfirmClaimRequest,
+        request: _member_bank_pb2.ConfirmClaimRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.ConfirmClaimResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.ConfirmClaimResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.ConfirmClaimResponse, _abc.Awaitable[_member_bank_pb2.ConfirmClaimResponse]]:
         """Confirms that another bank has paid the calling bank's claim of a closed window, and clears that debt in the
         ledgers of both banks. This cannot be undone. If the claim is already settled, the call changes nothing.
 
@@ -378,12 +206,12 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the node of one of the two banks is unavailable. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListBankPayments(
         self,
-        request: interbank.v1.member_bank_pb2.ListBankPaymentsRequest,
+        request: _member_bank_pb2.ListBankPaymentsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.ListBankPaymentsResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.ListBankPaymentsResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.ListBankPaymentsResponse, _abc.Awaitable[_member_bank_pb2.ListBankPaymentsResponse]]:
         """Returns a page of the transactions in which the bank took part, newest first. A transaction between other
         banks is treated exactly like one that does not exist.
 
@@ -393,12 +221,12 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a filter is malformed, or the account is at another bank.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RecallPayment(
         self,
-        request: interbank.v1.member_bank_pb2.RecallPaymentRequest,
+        request: _member_bank_pb2.RecallPaymentRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.RecallPaymentResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.RecallPaymentResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.RecallPaymentResponse, _abc.Awaitable[_member_bank_pb2.RecallPaymentResponse]]:
         """Asks the payee's bank to return a payment of one of the calling bank's customers. It moves no money. While a
         recall with the same reason and note is waiting, the call returns that recall.
 
@@ -409,20 +237,20 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
           refunded in full, or has another recall waiting, or a limit on the number of recalls is reached.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListBankRecalls(
         self,
-        request: interbank.v1.member_bank_pb2.ListBankRecallsRequest,
+        request: _member_bank_pb2.ListBankRecallsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.ListBankRecallsResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.ListBankRecallsResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.ListBankRecallsResponse, _abc.Awaitable[_member_bank_pb2.ListBankRecallsResponse]]:
         """Returns a page of the recalls that the bank has requested or has been asked to answer, newest first."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AcceptRecall(
         self,
-        request: interbank.v1.member_bank_pb2.AcceptRecallRequest,
+        request: _member_bank_pb2.AcceptRecallRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.AcceptRecallResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.AcceptRecallResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.AcceptRecallResponse, _abc.Awaitable[_member_bank_pb2.AcceptRecallResponse]]:
         """Accepts a recall as the payee's bank. If the bank keeps its own ledger, the reversal runs at once. Otherwise it
         waits until an operator confirms it. A repeat never returns money twice. If the reversal is declined, the recall
         is open again, and has a `decline`.
@@ -435,12 +263,12 @@ class MemberBankServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable. The acceptance may have been recorded, so retry the call.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RefuseRecall(
         self,
-        request: interbank.v1.member_bank_pb2.RefuseRecallRequest,
+        request: _member_bank_pb2.RefuseRecallRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.member_bank_pb2.RefuseRecallResponse, collections.abc.Awaitable[interbank.v1.member_bank_pb2.RefuseRecallResponse]]:
+    ) -> _typing.Union[_member_bank_pb2.RefuseRecallResponse, _abc.Awaitable[_member_bank_pb2.RefuseRecallResponse]]:
         """Refuses a recall as the payee's bank. A repeat changes nothing. It has the errors of `AcceptRecall`."""
 
-def add_MemberBankServiceServicer_to_server(servicer: MemberBankServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_MemberBankServiceServicer_to_server(servicer: MemberBankServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,44 +3,49 @@
 isort:skip_file
 The API for logging in through an OpenID Connect provider, using the authorization code flow with PKCE."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class ListProvidersRequest(google.protobuf.message.Message):
+@_typing.final
+class ListProvidersRequest(_message.Message):
     """The request message of `ListProviders`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> ListProvidersResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListProvidersRequest: typing_extensions.TypeAlias = ListProvidersRequest
+Global___ListProvidersRequest: _TypeAlias = ListProvidersRequest  # noqa: Y015
 
-@typing.final
-class ListProvidersResponse(google.protobuf.message.Message):
+@_typing.final
+class ListProvidersResponse(_message.Message):
     """The response message of `ListProviders`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROVIDERS_FIELD_NUMBER: builtins.int
-    @property
-    def providers(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    PROVIDERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def providers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the providers. A bank's provider has the name of that bank, and the provider for operators and
         auditors is named `staff`.
         """
@@ -48,23 +53,27 @@ class ListProvidersResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        providers: collections.abc.Iterable[builtins.str] | None = ...,
+        providers: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["providers", b"providers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["providers", b"providers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListProvidersResponse: typing_extensions.TypeAlias = ListProvidersResponse
+Global___ListProvidersResponse: _TypeAlias = ListProvidersResponse  # noqa: Y015
 
-@typing.final
-class BeginLoginRequest(google.protobuf.message.Message):
+@_typing.final
+class BeginLoginRequest(_message.Message):
     """The request message of `BeginLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROVIDER_FIELD_NUMBER: builtins.int
-    REDIRECT_URI_FIELD_NUMBER: builtins.int
-    provider: builtins.str
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    REDIRECT_URI_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
     """The name of the provider to log in through, as returned by `ListProviders`. Required."""
-    redirect_uri: builtins.str
+    redirect_uri: _builtins.str
     """The URL to which the provider redirects the browser after the login. Required. It must be registered at the
     provider.
     """
@@ -72,70 +81,78 @@ class BeginLoginRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        provider: builtins.str = ...,
-        redirect_uri: builtins.str = ...,
+        provider: _builtins.str = ...,
+        redirect_uri: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["provider", b"provider", "redirect_uri", b"redirect_uri"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["provider", b"provider", "redirect_uri", b"redirect_uri"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BeginLoginRequest: typing_extensions.TypeAlias = BeginLoginRequest
+Global___BeginLoginRequest: _TypeAlias = BeginLoginRequest  # noqa: Y015
 
-@typing.final
-class BeginLoginResponse(google.protobuf.message.Message):
+@_typing.final
+class BeginLoginResponse(_message.Message):
     """The response message of `BeginLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AUTHORIZATION_URL_FIELD_NUMBER: builtins.int
-    TICKET_FIELD_NUMBER: builtins.int
-    authorization_url: builtins.str
+    AUTHORIZATION_URL_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    authorization_url: _builtins.str
     """The URL of the provider's login page, to which the browser should be redirected."""
-    ticket: builtins.str
+    ticket: _builtins.str
     """A secret that the browser must keep in a cookie until `CompleteLogin`. It never appears in a URL, and the
     authorization code cannot be redeemed without it.
     """
     def __init__(
         self,
         *,
-        authorization_url: builtins.str = ...,
-        ticket: builtins.str = ...,
+        authorization_url: _builtins.str = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["authorization_url", b"authorization_url", "ticket", b"ticket"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization_url", b"authorization_url", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BeginLoginResponse: typing_extensions.TypeAlias = BeginLoginResponse
+Global___BeginLoginResponse: _TypeAlias = BeginLoginResponse  # noqa: Y015
 
-@typing.final
-class CompleteLoginRequest(google.protobuf.message.Message):
+@_typing.final
+class CompleteLoginRequest(_message.Message):
     """The request message of `CompleteLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROVIDER_FIELD_NUMBER: builtins.int
-    REDIRECT_URI_FIELD_NUMBER: builtins.int
-    TICKET_FIELD_NUMBER: builtins.int
-    CODE_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    ISSUER_FIELD_NUMBER: builtins.int
-    SCOPE_FIELD_NUMBER: builtins.int
-    PASSKEY_ORIGIN_FIELD_NUMBER: builtins.int
-    provider: builtins.str
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    REDIRECT_URI_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ISSUER_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    PASSKEY_ORIGIN_FIELD_NUMBER: _builtins.int
+    provider: _builtins.str
     """The name of the provider, taken from the URL to which the browser returned. Required."""
-    redirect_uri: builtins.str
+    redirect_uri: _builtins.str
     """The redirect URI, taken from the URL to which the browser returned. It must equal the one that was passed to
     `BeginLogin`.
     """
-    ticket: builtins.str
+    ticket: _builtins.str
     """The ticket that `BeginLogin` returned, taken from the browser's cookie. Required."""
-    code: builtins.str
+    code: _builtins.str
     """The authorization code, taken from the `code` parameter of the URL to which the browser returned. Required."""
-    state: builtins.str
+    state: _builtins.str
     """The `state` parameter of the URL to which the browser returned. Required."""
-    issuer: builtins.str
+    issuer: _builtins.str
     """The `iss` parameter of the URL to which the browser returned, if the provider sent one."""
-    scope: interbank.v1.payment_pb2.SessionScope.ValueType
+    scope: _payment_pb2.SessionScope.ValueType
     """Restricts who may log in and what the new session may do. By default, any user may log in, and the session has
     all the permissions of the user's role.
     """
-    passkey_origin: builtins.str
+    passkey_origin: _builtins.str
     """If the user is logging in to add their first passkey, the origin of the web page that shows the passkey
     prompt, such as `https://pay.example.org`.
     """
@@ -143,43 +160,50 @@ class CompleteLoginRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        provider: builtins.str = ...,
-        redirect_uri: builtins.str = ...,
-        ticket: builtins.str = ...,
-        code: builtins.str = ...,
-        state: builtins.str = ...,
-        issuer: builtins.str = ...,
-        scope: interbank.v1.payment_pb2.SessionScope.ValueType = ...,
-        passkey_origin: builtins.str = ...,
+        provider: _builtins.str = ...,
+        redirect_uri: _builtins.str = ...,
+        ticket: _builtins.str = ...,
+        code: _builtins.str = ...,
+        state: _builtins.str = ...,
+        issuer: _builtins.str = ...,
+        scope: _payment_pb2.SessionScope.ValueType = ...,
+        passkey_origin: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "issuer", b"issuer", "passkey_origin", b"passkey_origin", "provider", b"provider", "redirect_uri", b"redirect_uri", "scope", b"scope", "state", b"state", "ticket", b"ticket"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "issuer", b"issuer", "passkey_origin", b"passkey_origin", "provider", b"provider", "redirect_uri", b"redirect_uri", "scope", b"scope", "state", b"state", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompleteLoginRequest: typing_extensions.TypeAlias = CompleteLoginRequest
+Global___CompleteLoginRequest: _TypeAlias = CompleteLoginRequest  # noqa: Y015
 
-@typing.final
-class CompleteLoginResponse(google.protobuf.message.Message):
+@_typing.final
+class CompleteLoginResponse(_message.Message):
     """The response message of `CompleteLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LOGIN_FIELD_NUMBER: builtins.int
-    PASSKEY_OPTIONS_FIELD_NUMBER: builtins.int
-    passkey_options: builtins.str
+    LOGIN_FIELD_NUMBER: _builtins.int
+    PASSKEY_OPTIONS_FIELD_NUMBER: _builtins.int
+    passkey_options: _builtins.str
     """The options with which the browser creates a passkey for `PasskeyService.AddPasskey` in the new session. They
     are set only if the request has a `passkey_origin` and the user has no passkey yet. No other call returns
     them, so a stolen session cannot add the first passkey.
     """
-    @property
-    def login(self) -> interbank.v1.payment_pb2.LoginResponse:
+    @_builtins.property
+    def login(self) -> _payment_pb2.LoginResponse:
         """The new session and its tokens."""
 
     def __init__(
         self,
         *,
-        login: interbank.v1.payment_pb2.LoginResponse | None = ...,
-        passkey_options: builtins.str = ...,
+        login: _payment_pb2.LoginResponse | None = ...,
+        passkey_options: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["login", b"login"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["login", b"login", "passkey_options", b"passkey_options"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "passkey_options", b"passkey_options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompleteLoginResponse: typing_extensions.TypeAlias = CompleteLoginResponse
+Global___CompleteLoginResponse: _TypeAlias = CompleteLoginResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import oidc_pb2 as interbank_dot_v1_dot_oidc__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/oidc_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/oidc_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class OidcServiceStub(object):
+class OidcServiceStub:
     """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
 
     The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
@@ -55,7 +55,7 @@ class OidcServiceStub(object):
                 _registered_method=True)
 
 
-class OidcServiceServicer(object):
+class OidcServiceServicer:
     """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
 
     The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
@@ -124,7 +124,7 @@ def add_OidcServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class OidcService(object):
+class OidcService:
     """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
 
     The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The

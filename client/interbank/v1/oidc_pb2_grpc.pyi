@@ -3,119 +3,43 @@
 isort:skip_file
 The API for logging in through an OpenID Connect provider, using the authorization code flow with PKCE."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.oidc_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import oidc_pb2 as _oidc_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_OidcServiceListProvidersType = typing_extensions.TypeVar(
-    '_OidcServiceListProvidersType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.ListProvidersRequest,
-        interbank.v1.oidc_pb2.ListProvidersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.ListProvidersRequest,
-        interbank.v1.oidc_pb2.ListProvidersResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.ListProvidersRequest,
-        interbank.v1.oidc_pb2.ListProvidersResponse,
-    ],
-)
 
-_OidcServiceBeginLoginType = typing_extensions.TypeVar(
-    '_OidcServiceBeginLoginType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.BeginLoginRequest,
-        interbank.v1.oidc_pb2.BeginLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.BeginLoginRequest,
-        interbank.v1.oidc_pb2.BeginLoginResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.BeginLoginRequest,
-        interbank.v1.oidc_pb2.BeginLoginResponse,
-    ],
-)
-
-_OidcServiceCompleteLoginType = typing_extensions.TypeVar(
-    '_OidcServiceCompleteLoginType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.CompleteLoginRequest,
-        interbank.v1.oidc_pb2.CompleteLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.CompleteLoginRequest,
-        interbank.v1.oidc_pb2.CompleteLoginResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.CompleteLoginRequest,
-        interbank.v1.oidc_pb2.CompleteLoginResponse,
-    ],
-)
-
-class OidcServiceStub(typing.Generic[_OidcServiceListProvidersType, _OidcServiceBeginLoginType, _OidcServiceCompleteLoginType]):
+class OidcServiceStub:
     """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
 
     The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
     console only redirects the browser to the provider and receives it when it returns.
     """
 
-    @typing.overload
-    def __init__(self: OidcServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.oidc_pb2.ListProvidersRequest,
-            interbank.v1.oidc_pb2.ListProvidersResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.oidc_pb2.BeginLoginRequest,
-            interbank.v1.oidc_pb2.BeginLoginResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.oidc_pb2.CompleteLoginRequest,
-            interbank.v1.oidc_pb2.CompleteLoginResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: OidcServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.oidc_pb2.ListProvidersRequest,
-            interbank.v1.oidc_pb2.ListProvidersResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.oidc_pb2.BeginLoginRequest,
-            interbank.v1.oidc_pb2.BeginLoginResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.oidc_pb2.CompleteLoginRequest,
-            interbank.v1.oidc_pb2.CompleteLoginResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListProviders: _OidcServiceListProvidersType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> OidcServiceAsyncStub: ...
+    ListProviders: _grpc.UnaryUnaryMultiCallable[_oidc_pb2.ListProvidersRequest, _oidc_pb2.ListProvidersResponse]
     """Returns the names of the OpenID Connect providers through which users can log in."""
-
-    BeginLogin: _OidcServiceBeginLoginType
+    BeginLogin: _grpc.UnaryUnaryMultiCallable[_oidc_pb2.BeginLoginRequest, _oidc_pb2.BeginLoginResponse]
     """Starts a login, and returns the provider's URL to which the browser should be redirected.
 
     Errors:
@@ -124,8 +48,7 @@ class OidcServiceStub(typing.Generic[_OidcServiceListProvidersType, _OidcService
     - `INVALID_ARGUMENT`: `redirect_uri` is not an HTTP URL.
     - `UNAVAILABLE`: the provider did not respond correctly. The error message describes the problem.
     """
-
-    CompleteLogin: _OidcServiceCompleteLoginType
+    CompleteLogin: _grpc.UnaryUnaryMultiCallable[_oidc_pb2.CompleteLoginRequest, _oidc_pb2.CompleteLoginResponse]
     """Completes a login after the browser has returned from the provider, and starts a session like the one that
     `PaymentService.Login` creates. Each ticket from `BeginLogin` can start only one session. It expires after ten
     minutes, or earlier if the gateway restarts or its leader changes.
@@ -138,42 +61,60 @@ class OidcServiceStub(typing.Generic[_OidcServiceListProvidersType, _OidcService
     - `UNAVAILABLE`: the provider did not respond correctly.
     """
 
-OidcServiceAsyncStub: typing_extensions.TypeAlias = OidcServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.ListProvidersRequest,
-        interbank.v1.oidc_pb2.ListProvidersResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.BeginLoginRequest,
-        interbank.v1.oidc_pb2.BeginLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.oidc_pb2.CompleteLoginRequest,
-        interbank.v1.oidc_pb2.CompleteLoginResponse,
-    ],
-]
-
-class OidcServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class OidcServiceAsyncStub(OidcServiceStub):
     """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
 
     The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
     console only redirects the browser to the provider and receives it when it returns.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListProviders: _aio.UnaryUnaryMultiCallable[_oidc_pb2.ListProvidersRequest, _oidc_pb2.ListProvidersResponse]  # type: ignore[assignment]
+    """Returns the names of the OpenID Connect providers through which users can log in."""
+    BeginLogin: _aio.UnaryUnaryMultiCallable[_oidc_pb2.BeginLoginRequest, _oidc_pb2.BeginLoginResponse]  # type: ignore[assignment]
+    """Starts a login, and returns the provider's URL to which the browser should be redirected.
+
+    Errors:
+
+    - `NOT_FOUND`: there is no provider with this name.
+    - `INVALID_ARGUMENT`: `redirect_uri` is not an HTTP URL.
+    - `UNAVAILABLE`: the provider did not respond correctly. The error message describes the problem.
+    """
+    CompleteLogin: _aio.UnaryUnaryMultiCallable[_oidc_pb2.CompleteLoginRequest, _oidc_pb2.CompleteLoginResponse]  # type: ignore[assignment]
+    """Completes a login after the browser has returned from the provider, and starts a session like the one that
+    `PaymentService.Login` creates. Each ticket from `BeginLogin` can start only one session. It expires after ten
+    minutes, or earlier if the gateway restarts or its leader changes.
+
+    Errors:
+
+    - `UNAUTHENTICATED`: the login was rejected. The error message explains why.
+    - `NOT_FOUND`: there is no provider with this name.
+    - `FAILED_PRECONDITION`: passkeys cannot be used at `passkey_origin`.
+    - `UNAVAILABLE`: the provider did not respond correctly.
+    """
+
+class OidcServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets the web console log a user in through an OpenID Connect provider. The gateway serves it.
+
+    The gateway is the provider's OAuth client: it redeems the authorization code and verifies the ID token. The
+    console only redirects the browser to the provider and receives it when it returns.
+    """
+
+    @_abc_1.abstractmethod
     def ListProviders(
         self,
-        request: interbank.v1.oidc_pb2.ListProvidersRequest,
+        request: _oidc_pb2.ListProvidersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.oidc_pb2.ListProvidersResponse, collections.abc.Awaitable[interbank.v1.oidc_pb2.ListProvidersResponse]]:
+    ) -> _typing.Union[_oidc_pb2.ListProvidersResponse, _abc.Awaitable[_oidc_pb2.ListProvidersResponse]]:
         """Returns the names of the OpenID Connect providers through which users can log in."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def BeginLogin(
         self,
-        request: interbank.v1.oidc_pb2.BeginLoginRequest,
+        request: _oidc_pb2.BeginLoginRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.oidc_pb2.BeginLoginResponse, collections.abc.Awaitable[interbank.v1.oidc_pb2.BeginLoginResponse]]:
+    ) -> _typing.Union[_oidc_pb2.BeginLoginResponse, _abc.Awaitable[_oidc_pb2.BeginLoginResponse]]:
         """Starts a login, and returns the provider's URL to which the browser should be redirected.
 
         Errors:
@@ -183,12 +124,12 @@ class OidcServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the provider did not respond correctly. The error message describes the problem.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CompleteLogin(
         self,
-        request: interbank.v1.oidc_pb2.CompleteLoginRequest,
+        request: _oidc_pb2.CompleteLoginRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.oidc_pb2.CompleteLoginResponse, collections.abc.Awaitable[interbank.v1.oidc_pb2.CompleteLoginResponse]]:
+    ) -> _typing.Union[_oidc_pb2.CompleteLoginResponse, _abc.Awaitable[_oidc_pb2.CompleteLoginResponse]]:
         """Completes a login after the browser has returned from the provider, and starts a session like the one that
         `PaymentService.Login` creates. Each ticket from `BeginLogin` can start only one session. It expires after ten
         minutes, or earlier if the gateway restarts or its leader changes.
@@ -201,4 +142,4 @@ class OidcServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the provider did not respond correctly.
         """
 
-def add_OidcServiceServicer_to_server(servicer: OidcServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_OidcServiceServicer_to_server(servicer: OidcServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -10,236 +10,274 @@ A transaction is **in doubt** at a bank if the bank has voted to commit it but h
 gateway's decision. The bank holds the money until the decision arrives.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.bank_pb2
-import interbank.v1.checkout_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import bank_pb2 as _bank_pb2
+from interbank.v1 import checkout_pb2 as _checkout_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class GetFiguresRequest(google.protobuf.message.Message):
+@_typing.final
+class GetFiguresRequest(_message.Message):
     """The request message of `GetFigures`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetFiguresResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetFiguresRequest: typing_extensions.TypeAlias = GetFiguresRequest
+Global___GetFiguresRequest: _TypeAlias = GetFiguresRequest  # noqa: Y015
 
-@typing.final
-class GetFiguresResponse(google.protobuf.message.Message):
+@_typing.final
+class GetFiguresResponse(_message.Message):
     """The response message of `GetFigures`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Members(google.protobuf.message.Message):
+    @_typing.final
+    class Members(_message.Message):
         """The number of members, who are the enabled customers other than merchants."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        TOTAL_FIELD_NUMBER: builtins.int
-        ACTIVATED_FIELD_NUMBER: builtins.int
-        total: builtins.int
+        TOTAL_FIELD_NUMBER: _builtins.int
+        ACTIVATED_FIELD_NUMBER: _builtins.int
+        total: _builtins.int
         """The number of all members."""
-        activated: builtins.int
+        activated: _builtins.int
         """The number of members who have a password, a passkey or an identity at a login provider."""
         def __init__(
             self,
             *,
-            total: builtins.int = ...,
-            activated: builtins.int = ...,
+            total: _builtins.int = ...,
+            activated: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["activated", b"activated", "total", b"total"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["activated", b"activated", "total", b"total"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DAYS_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    OUTSTANDING_MINOR_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    OWN_LEDGER_BANKS_FIELD_NUMBER: builtins.int
-    outstanding_minor: builtins.str
+    DAYS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    OUTSTANDING_MINOR_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    OWN_LEDGER_BANKS_FIELD_NUMBER: _builtins.int
+    outstanding_minor: _builtins.str
     """The sum of the customers' balances in minor units, as a decimal integer. It is empty if no bank reported any."""
-    @property
-    def days(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DayFigures]:
+    @_builtins.property
+    def days(self) -> _containers.RepeatedCompositeFieldContainer[Global___DayFigures]:
         """The last 30 days, ending with today. While the gateway is counting, the list is empty or contains only today."""
 
-    @property
+    @_builtins.property
     def members(self) -> Global___GetFiguresResponse.Members:
         """The number of members. It is not set while the gateway is counting them."""
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The banks that `outstanding_minor` omits because they are unavailable."""
 
-    @property
-    def own_ledger_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def own_ledger_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The banks that `outstanding_minor` omits because they keep the balances in their own ledgers."""
 
     def __init__(
         self,
         *,
-        days: collections.abc.Iterable[Global___DayFigures] | None = ...,
+        days: _abc.Iterable[Global___DayFigures] | None = ...,
         members: Global___GetFiguresResponse.Members | None = ...,
-        outstanding_minor: builtins.str = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        own_ledger_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        outstanding_minor: _builtins.str = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
+        own_ledger_banks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["members", b"members"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["days", b"days", "members", b"members", "outstanding_minor", b"outstanding_minor", "own_ledger_banks", b"own_ledger_banks", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["members", b"members"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["days", b"days", "members", b"members", "outstanding_minor", b"outstanding_minor", "own_ledger_banks", b"own_ledger_banks", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetFiguresResponse: typing_extensions.TypeAlias = GetFiguresResponse
+Global___GetFiguresResponse: _TypeAlias = GetFiguresResponse  # noqa: Y015
 
-@typing.final
-class DayFigures(google.protobuf.message.Message):
+@_typing.final
+class DayFigures(_message.Message):
     """The committed transactions of one day. A total is not set if it would contain no transaction."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Total(google.protobuf.message.Message):
+    @_typing.final
+    class Total(_message.Message):
         """The number and the sum of some transactions."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        COUNT_FIELD_NUMBER: builtins.int
-        AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-        count: builtins.int
+        COUNT_FIELD_NUMBER: _builtins.int
+        AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+        count: _builtins.int
         """The number of transactions."""
-        amount_minor: builtins.str
+        amount_minor: _builtins.str
         """The sum in minor units, as a decimal integer, because it can exceed 64 bits."""
         def __init__(
             self,
             *,
-            count: builtins.int = ...,
-            amount_minor: builtins.str = ...,
+            count: _builtins.int = ...,
+            amount_minor: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "count", b"count"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "count", b"count"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DATE_FIELD_NUMBER: builtins.int
-    SALES_FIELD_NUMBER: builtins.int
-    REFUNDED_SALES_FIELD_NUMBER: builtins.int
-    TOP_UPS_FIELD_NUMBER: builtins.int
-    REFUNDED_TOP_UPS_FIELD_NUMBER: builtins.int
-    date: builtins.str
+    DATE_FIELD_NUMBER: _builtins.int
+    SALES_FIELD_NUMBER: _builtins.int
+    REFUNDED_SALES_FIELD_NUMBER: _builtins.int
+    TOP_UPS_FIELD_NUMBER: _builtins.int
+    REFUNDED_TOP_UPS_FIELD_NUMBER: _builtins.int
+    date: _builtins.str
     """The day in the cluster's time zone, such as `2026-04-01`."""
-    @property
+    @_builtins.property
     def sales(self) -> Global___DayFigures.Total:
         """The payments, captures and charges that merchants other than cashiers received from other users."""
 
-    @property
+    @_builtins.property
     def refunded_sales(self) -> Global___DayFigures.Total:
         """The refunds of sales."""
 
-    @property
+    @_builtins.property
     def top_ups(self) -> Global___DayFigures.Total:
         """The deposits and the merchants' payments to users who are not merchants."""
 
-    @property
+    @_builtins.property
     def refunded_top_ups(self) -> Global___DayFigures.Total:
         """The refunds that merchants received from users who are not merchants."""
 
     def __init__(
         self,
         *,
-        date: builtins.str = ...,
+        date: _builtins.str = ...,
         sales: Global___DayFigures.Total | None = ...,
         refunded_sales: Global___DayFigures.Total | None = ...,
         top_ups: Global___DayFigures.Total | None = ...,
         refunded_top_ups: Global___DayFigures.Total | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["refunded_sales", b"refunded_sales", "refunded_top_ups", b"refunded_top_ups", "sales", b"sales", "top_ups", b"top_ups"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["date", b"date", "refunded_sales", b"refunded_sales", "refunded_top_ups", b"refunded_top_ups", "sales", b"sales", "top_ups", b"top_ups"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["refunded_sales", b"refunded_sales", "refunded_top_ups", b"refunded_top_ups", "sales", b"sales", "top_ups", b"top_ups"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["date", b"date", "refunded_sales", b"refunded_sales", "refunded_top_ups", b"refunded_top_ups", "sales", b"sales", "top_ups", b"top_ups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DayFigures: typing_extensions.TypeAlias = DayFigures
+Global___DayFigures: _TypeAlias = DayFigures  # noqa: Y015
 
-@typing.final
-class RecordBackupRequest(google.protobuf.message.Message):
+@_typing.final
+class RecordBackupRequest(_message.Message):
     """The request message of `RecordBackup`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIMELINE_FIELD_NUMBER: builtins.int
-    OLDEST_ENTRY_FIELD_NUMBER: builtins.int
-    OLDEST_TIMELINE_FIELD_NUMBER: builtins.int
-    timeline: builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
+    OLDEST_ENTRY_FIELD_NUMBER: _builtins.int
+    OLDEST_TIMELINE_FIELD_NUMBER: _builtins.int
+    timeline: _builtins.int
     """The timeline of the new backup, or 0 to delete nothing."""
-    oldest_entry: builtins.int
+    oldest_entry: _builtins.int
     """The lowest number of an entry of the gateway's hash chain at which a kept backup ends."""
-    oldest_timeline: builtins.int
+    oldest_timeline: _builtins.int
     """The lowest timeline of a kept backup, or 0 if it is unknown. The logs of lower timelines are deleted."""
     def _unary_response(self) -> RecordBackupResponse: ...
     def __init__(
         self,
         *,
-        timeline: builtins.int = ...,
-        oldest_entry: builtins.int = ...,
-        oldest_timeline: builtins.int = ...,
+        timeline: _builtins.int = ...,
+        oldest_entry: _builtins.int = ...,
+        oldest_timeline: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["oldest_entry", b"oldest_entry", "oldest_timeline", b"oldest_timeline", "timeline", b"timeline"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["oldest_entry", b"oldest_entry", "oldest_timeline", b"oldest_timeline", "timeline", b"timeline"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecordBackupRequest: typing_extensions.TypeAlias = RecordBackupRequest
+Global___RecordBackupRequest: _TypeAlias = RecordBackupRequest  # noqa: Y015
 
-@typing.final
-class RecordBackupResponse(google.protobuf.message.Message):
+@_typing.final
+class RecordBackupResponse(_message.Message):
     """The response message of `RecordBackup`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecordBackupResponse: typing_extensions.TypeAlias = RecordBackupResponse
+Global___RecordBackupResponse: _TypeAlias = RecordBackupResponse  # noqa: Y015
 
-@typing.final
-class AuthorizeOverviewRequest(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeOverviewRequest(_message.Message):
     """The request message of `AuthorizeOverview`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> AuthorizeOverviewResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeOverviewRequest: typing_extensions.TypeAlias = AuthorizeOverviewRequest
+Global___AuthorizeOverviewRequest: _TypeAlias = AuthorizeOverviewRequest  # noqa: Y015
 
-@typing.final
-class AuthorizeOverviewResponse(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeOverviewResponse(_message.Message):
     """The response message of `AuthorizeOverview`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeOverviewResponse: typing_extensions.TypeAlias = AuthorizeOverviewResponse
+Global___AuthorizeOverviewResponse: _TypeAlias = AuthorizeOverviewResponse  # noqa: Y015
 
-@typing.final
-class AuthorizeChaosRequest(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeChaosRequest(_message.Message):
     """The request message of `AuthorizeChaos`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACTION_FIELD_NUMBER: builtins.int
-    action: builtins.str
+    ACTION_FIELD_NUMBER: _builtins.int
+    action: _builtins.str
     """A description of the fault for the audit log, such as `kill HDFC`. It is empty if the user is only opening the
     fault injection controls.
     """
@@ -247,200 +285,223 @@ class AuthorizeChaosRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        action: builtins.str = ...,
+        action: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["action", b"action"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeChaosRequest: typing_extensions.TypeAlias = AuthorizeChaosRequest
+Global___AuthorizeChaosRequest: _TypeAlias = AuthorizeChaosRequest  # noqa: Y015
 
-@typing.final
-class AuthorizeChaosResponse(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeChaosResponse(_message.Message):
     """The response message of `AuthorizeChaos`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeChaosResponse: typing_extensions.TypeAlias = AuthorizeChaosResponse
+Global___AuthorizeChaosResponse: _TypeAlias = AuthorizeChaosResponse  # noqa: Y015
 
-@typing.final
-class GetStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class GetStatusRequest(_message.Message):
     """The request message of `GetStatus`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetStatusResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetStatusRequest: typing_extensions.TypeAlias = GetStatusRequest
+Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
 
-@typing.final
-class GetStatusResponse(google.protobuf.message.Message):
+@_typing.final
+class GetStatusResponse(_message.Message):
     """The status of one node."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    INSTANCE_FIELD_NUMBER: builtins.int
-    PID_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    IS_READY_FIELD_NUMBER: builtins.int
-    NOT_READY_REASON_FIELD_NUMBER: builtins.int
-    STARTED_AT_FIELD_NUMBER: builtins.int
-    GATEWAY_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    COMMITS_FIELD_NUMBER: builtins.int
-    CERTIFICATE_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    REJECTIONS_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    DISK_FREE_BYTES_FIELD_NUMBER: builtins.int
-    DISK_SIZE_BYTES_FIELD_NUMBER: builtins.int
-    LAST_BACKUP_AT_FIELD_NUMBER: builtins.int
-    CLOCK_ERROR_S_FIELD_NUMBER: builtins.int
-    COMMIT_LOG_LAG_MS_FIELD_NUMBER: builtins.int
-    CODED_WARNINGS_FIELD_NUMBER: builtins.int
-    IS_CONFINED_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    IS_READY_FIELD_NUMBER: _builtins.int
+    NOT_READY_REASON_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    REJECTIONS_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    DISK_FREE_BYTES_FIELD_NUMBER: _builtins.int
+    DISK_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    LAST_BACKUP_AT_FIELD_NUMBER: _builtins.int
+    CLOCK_ERROR_S_FIELD_NUMBER: _builtins.int
+    COMMIT_LOG_LAG_MS_FIELD_NUMBER: _builtins.int
+    CODED_WARNINGS_FIELD_NUMBER: _builtins.int
+    IS_CONFINED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the node."""
-    role: builtins.str
+    role: _builtins.str
     """The type of the node: `gateway` or `bank`."""
-    instance: builtins.str
+    instance: _builtins.str
     """The value of the node's `--instance` option. Use it to confirm that the response comes from the expected
     process, and not from another process on the same port.
     """
-    pid: builtins.int
+    pid: _builtins.int
     """The operating system's ID of the node's process."""
-    version: builtins.str
+    version: _builtins.str
     """The version of the software that the node is running."""
-    is_ready: builtins.bool
+    is_ready: _builtins.bool
     """True if the node is ready to process payments. A bank is ready once it has registered and the gateway has
     connected to it. A follower replica is ready while it can reach its leader.
     """
-    not_ready_reason: builtins.str
+    not_ready_reason: _builtins.str
     """A one-line explanation of why the node is not ready. It is empty if the node is ready."""
-    commits: builtins.int
+    commits: _builtins.int
     """The number of database transactions that the node has committed since it started. Each commit costs one fsync
     of the write-ahead log. A database checkpoint, which occurs after about 4 MB of log, costs two more.
     """
-    disk_free_bytes: builtins.int
+    disk_free_bytes: _builtins.int
     """The free space on the node's disk, in bytes. If the SQLite database and the permanent logs are on different
     disks, the fuller disk is reported.
     """
-    disk_size_bytes: builtins.int
+    disk_size_bytes: _builtins.int
     """The total size of the disk that `disk_free_bytes` describes, in bytes."""
-    clock_error_s: builtins.float
+    clock_error_s: _builtins.float
     """The error of this process's wall clock, in seconds. It is positive if the clock is ahead, negative if it is
     behind, and 0 if the clock is not considered wrong.
     """
-    commit_log_lag_ms: builtins.int
+    commit_log_lag_ms: _builtins.int
     """How long this replica's commit log has been missing commits that are in the database, in milliseconds. It is 0
     while the log is complete. Only the gateway sets it.
     """
-    is_confined: builtins.bool
+    is_confined: _builtins.bool
     """True if the kernel keeps the process from the files and processes of others. Only the console and the HTTP API
     set it.
     """
-    @property
-    def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def started_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the node's process started."""
 
-    @property
+    @_builtins.property
     def gateway(self) -> Global___GatewayStatus:
         """The details of the gateway. It is set only if the node is the gateway, and is not a follower replica."""
 
-    @property
+    @_builtins.property
     def bank(self) -> Global___BankStatus:
         """The details of a bank. It is set only if the node is a bank, and is not a follower replica."""
 
-    @property
+    @_builtins.property
     def certificate(self) -> Global___CertificateStatus:
         """The node's TLS certificate and the authorities that it trusts."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Descriptions of problems that an operator should fix, even though the node is still serving requests. The
         wording can change in any release, so programs should read `coded_warnings` instead.
         """
 
-    @property
-    def rejections(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Rejections]:
+    @_builtins.property
+    def rejections(self) -> _containers.RepeatedCompositeFieldContainer[Global___Rejections]:
         """The number of requests that each client's limits have rejected since the node started. The list contains at
         most 100 items, with the largest counts first.
         """
 
-    @property
+    @_builtins.property
     def replica(self) -> Global___ReplicaStatus:
         """The node's role among its replicas. It is not set if the node uses SQLite, and therefore has no replicas."""
 
-    @property
-    def last_backup_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def last_backup_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which this replica last received `RecordBackup`, or 1 January 1970 if it never has. Only the
         gateway sets it.
         """
 
-    @property
-    def coded_warnings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___CodedWarning]:
+    @_builtins.property
+    def coded_warnings(self) -> _containers.RepeatedCompositeFieldContainer[Global___CodedWarning]:
         """The problems in `warnings`, each with a stable code."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        role: builtins.str = ...,
-        instance: builtins.str = ...,
-        pid: builtins.int = ...,
-        version: builtins.str = ...,
-        is_ready: builtins.bool = ...,
-        not_ready_reason: builtins.str = ...,
-        started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        name: _builtins.str = ...,
+        role: _builtins.str = ...,
+        instance: _builtins.str = ...,
+        pid: _builtins.int = ...,
+        version: _builtins.str = ...,
+        is_ready: _builtins.bool = ...,
+        not_ready_reason: _builtins.str = ...,
+        started_at: _timestamp_pb2.Timestamp | None = ...,
         gateway: Global___GatewayStatus | None = ...,
         bank: Global___BankStatus | None = ...,
-        commits: builtins.int = ...,
+        commits: _builtins.int = ...,
         certificate: Global___CertificateStatus | None = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
-        rejections: collections.abc.Iterable[Global___Rejections] | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        rejections: _abc.Iterable[Global___Rejections] | None = ...,
         replica: Global___ReplicaStatus | None = ...,
-        disk_free_bytes: builtins.int = ...,
-        disk_size_bytes: builtins.int = ...,
-        last_backup_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        clock_error_s: builtins.float = ...,
-        commit_log_lag_ms: builtins.int = ...,
-        coded_warnings: collections.abc.Iterable[Global___CodedWarning] | None = ...,
-        is_confined: builtins.bool = ...,
+        disk_free_bytes: _builtins.int = ...,
+        disk_size_bytes: _builtins.int = ...,
+        last_backup_at: _timestamp_pb2.Timestamp | None = ...,
+        clock_error_s: _builtins.float = ...,
+        commit_log_lag_ms: _builtins.int = ...,
+        coded_warnings: _abc.Iterable[Global___CodedWarning] | None = ...,
+        is_confined: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_confined", b"is_confined", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["detail", b"detail"]) -> typing.Literal["gateway", "bank"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "certificate", b"certificate", "detail", b"detail", "gateway", b"gateway", "last_backup_at", b"last_backup_at", "replica", b"replica", "started_at", b"started_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "certificate", b"certificate", "clock_error_s", b"clock_error_s", "coded_warnings", b"coded_warnings", "commit_log_lag_ms", b"commit_log_lag_ms", "commits", b"commits", "detail", b"detail", "disk_free_bytes", b"disk_free_bytes", "disk_size_bytes", b"disk_size_bytes", "gateway", b"gateway", "instance", b"instance", "is_confined", b"is_confined", "is_ready", b"is_ready", "last_backup_at", b"last_backup_at", "name", b"name", "not_ready_reason", b"not_ready_reason", "pid", b"pid", "rejections", b"rejections", "replica", b"replica", "role", b"role", "started_at", b"started_at", "version", b"version", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_detail: _TypeAlias = _typing.Literal["gateway", "bank"]  # noqa: Y015
+    _WhichOneofArgType_detail: _TypeAlias = _typing.Literal["detail", b"detail"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_detail) -> _WhichOneofReturnType_detail | None: ...
 
-Global___GetStatusResponse: typing_extensions.TypeAlias = GetStatusResponse
+Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
 
-@typing.final
-class GetOwnStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class GetOwnStatusRequest(_message.Message):
     """The request message of `GetOwnStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetOwnStatusResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetOwnStatusRequest: typing_extensions.TypeAlias = GetOwnStatusRequest
+Global___GetOwnStatusRequest: _TypeAlias = GetOwnStatusRequest  # noqa: Y015
 
-@typing.final
-class GetOwnStatusResponse(google.protobuf.message.Message):
+@_typing.final
+class GetOwnStatusResponse(_message.Message):
     """The response message of `GetOwnStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATUS_FIELD_NUMBER: builtins.int
-    @property
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def status(self) -> Global___GetStatusResponse:
         """The status of the bank's node."""
 
@@ -449,169 +510,192 @@ class GetOwnStatusResponse(google.protobuf.message.Message):
         *,
         status: Global___GetStatusResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetOwnStatusResponse: typing_extensions.TypeAlias = GetOwnStatusResponse
+Global___GetOwnStatusResponse: _TypeAlias = GetOwnStatusResponse  # noqa: Y015
 
-@typing.final
-class CodedWarning(google.protobuf.message.Message):
+@_typing.final
+class CodedWarning(_message.Message):
     """A problem that an operator should fix."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CODE_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    SUBJECT_FIELD_NUMBER: builtins.int
-    code: builtins.str
+    CODE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    code: _builtins.str
     """The stable code of the problem, such as `commit_log_behind`. Later releases can add codes, so treat an
     unfamiliar code as a problem that needs attention.
     """
-    text: builtins.str
+    text: _builtins.str
     """The human-readable description of the problem."""
-    subject: builtins.str
+    subject: _builtins.str
     """The name of the bank or the client that the problem concerns. It is empty if there is none."""
     def __init__(
         self,
         *,
-        code: builtins.str = ...,
-        text: builtins.str = ...,
-        subject: builtins.str = ...,
+        code: _builtins.str = ...,
+        text: _builtins.str = ...,
+        subject: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["code", b"code", "subject", b"subject", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "subject", b"subject", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CodedWarning: typing_extensions.TypeAlias = CodedWarning
+Global___CodedWarning: _TypeAlias = CodedWarning  # noqa: Y015
 
-@typing.final
-class ReplicaStatus(google.protobuf.message.Message):
+@_typing.final
+class ReplicaStatus(_message.Message):
     """A process's role among the replicas of a node, which share one database."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IS_LEADER_FIELD_NUMBER: builtins.int
-    LEADER_ADDRESS_FIELD_NUMBER: builtins.int
-    LEASES_TAKEN_FIELD_NUMBER: builtins.int
-    is_leader: builtins.bool
+    IS_LEADER_FIELD_NUMBER: _builtins.int
+    LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
+    LEASES_TAKEN_FIELD_NUMBER: _builtins.int
+    is_leader: _builtins.bool
     """True if this replica holds the lease and is therefore the leader. Other replicas forward their calls to the
     leader.
     """
-    leader_address: builtins.str
+    leader_address: _builtins.str
     """The address of the leader, as `host:port`. It is empty if no leader is known."""
-    leases_taken: builtins.int
+    leases_taken: _builtins.int
     """The number of times that this process has acquired the lease and become the leader."""
     def __init__(
         self,
         *,
-        is_leader: builtins.bool = ...,
-        leader_address: builtins.str = ...,
-        leases_taken: builtins.int = ...,
+        is_leader: _builtins.bool = ...,
+        leader_address: _builtins.str = ...,
+        leases_taken: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_leader", b"is_leader", "leader_address", b"leader_address", "leases_taken", b"leases_taken"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_leader", b"is_leader", "leader_address", b"leader_address", "leases_taken", b"leases_taken"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReplicaStatus: typing_extensions.TypeAlias = ReplicaStatus
+Global___ReplicaStatus: _TypeAlias = ReplicaStatus  # noqa: Y015
 
-@typing.final
-class Rejections(google.protobuf.message.Message):
+@_typing.final
+class Rejections(_message.Message):
     """The number of requests from one client that one limit has rejected."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IDENTITY_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    identity: builtins.str
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    identity: _builtins.str
     """The identity of the client, such as `client/shop`."""
-    limit: builtins.str
+    limit: _builtins.str
     """The name of the limit: `max_concurrent_calls`, `rate_limit` or `queued_reads`."""
-    count: builtins.int
+    count: _builtins.int
     """The number of rejected requests since the node started."""
     def __init__(
         self,
         *,
-        identity: builtins.str = ...,
-        limit: builtins.str = ...,
-        count: builtins.int = ...,
+        identity: _builtins.str = ...,
+        limit: _builtins.str = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "identity", b"identity", "limit", b"limit"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "identity", b"identity", "limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Rejections: typing_extensions.TypeAlias = Rejections
+Global___Rejections: _TypeAlias = Rejections  # noqa: Y015
 
-@typing.final
-class CertificateStatus(google.protobuf.message.Message):
+@_typing.final
+class CertificateStatus(_message.Message):
     """Describes the certificate that a node presents in new TLS handshakes, both as a server and as a client, and the
     certificates that the node accepts.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class RevokedEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RevokedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class CallerExpiriesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class CallerExpiriesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SERIAL_FIELD_NUMBER: builtins.int
-    NOT_AFTER_FIELD_NUMBER: builtins.int
-    AUTHORITIES_FIELD_NUMBER: builtins.int
-    REVOKED_FIELD_NUMBER: builtins.int
-    TOKEN_KEY_FIELD_NUMBER: builtins.int
-    HAS_STALE_STREAMS_FIELD_NUMBER: builtins.int
-    AUTHORITY_NOT_AFTER_FIELD_NUMBER: builtins.int
-    CALLER_EXPIRIES_FIELD_NUMBER: builtins.int
-    serial: builtins.str
+    SERIAL_FIELD_NUMBER: _builtins.int
+    NOT_AFTER_FIELD_NUMBER: _builtins.int
+    AUTHORITIES_FIELD_NUMBER: _builtins.int
+    REVOKED_FIELD_NUMBER: _builtins.int
+    TOKEN_KEY_FIELD_NUMBER: _builtins.int
+    HAS_STALE_STREAMS_FIELD_NUMBER: _builtins.int
+    AUTHORITY_NOT_AFTER_FIELD_NUMBER: _builtins.int
+    CALLER_EXPIRIES_FIELD_NUMBER: _builtins.int
+    serial: _builtins.str
     """The serial number of the node's certificate, in hexadecimal."""
-    token_key: builtins.str
+    token_key: _builtins.str
     """The RFC 7638 thumbprint of the key that signs tokens. Only the gateway sets it."""
-    has_stale_streams: builtins.bool
+    has_stale_streams: _builtins.bool
     """True if the gateway is still using a stream to a bank that it opened with a previous certificate. Only the
     gateway sets it.
     """
-    @property
-    def not_after(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def not_after(self) -> _timestamp_pb2.Timestamp:
         """The time at which the node's certificate expires."""
 
-    @property
-    def authorities(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def authorities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The serial numbers of the certificate authorities that the node trusts."""
 
-    @property
-    def revoked(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def revoked(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps each revoked identity to a cut-off time, as Unix time in seconds. The node rejects any certificate for
         that identity whose validity starts before the cut-off.
         """
 
-    @property
-    def authority_not_after(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def authority_not_after(self) -> _timestamp_pb2.Timestamp:
         """The time at which the certificate authority that signed the node's certificate expires."""
 
-    @property
-    def caller_expiries(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def caller_expiries(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps each identity that called in the last day, such as `client/shop`, to the expiry of the certificate in its
         most recent call, as Unix time in seconds. The map contains at most the 100 certificates that expire first.
         Banks and replicas are omitted, because they report their own certificates. Only the gateway sets it.
@@ -620,278 +704,293 @@ class CertificateStatus(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        serial: builtins.str = ...,
-        not_after: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        authorities: collections.abc.Iterable[builtins.str] | None = ...,
-        revoked: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        token_key: builtins.str = ...,
-        has_stale_streams: builtins.bool = ...,
-        authority_not_after: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        caller_expiries: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        serial: _builtins.str = ...,
+        not_after: _timestamp_pb2.Timestamp | None = ...,
+        authorities: _abc.Iterable[_builtins.str] | None = ...,
+        revoked: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        token_key: _builtins.str = ...,
+        has_stale_streams: _builtins.bool = ...,
+        authority_not_after: _timestamp_pb2.Timestamp | None = ...,
+        caller_expiries: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["authority_not_after", b"authority_not_after", "not_after", b"not_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["authorities", b"authorities", "authority_not_after", b"authority_not_after", "caller_expiries", b"caller_expiries", "has_stale_streams", b"has_stale_streams", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["authority_not_after", b"authority_not_after", "not_after", b"not_after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorities", b"authorities", "authority_not_after", b"authority_not_after", "caller_expiries", b"caller_expiries", "has_stale_streams", b"has_stale_streams", "not_after", b"not_after", "revoked", b"revoked", "serial", b"serial", "token_key", b"token_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CertificateStatus: typing_extensions.TypeAlias = CertificateStatus
+Global___CertificateStatus: _TypeAlias = CertificateStatus  # noqa: Y015
 
-@typing.final
-class GatewayStatus(google.protobuf.message.Message):
+@_typing.final
+class GatewayStatus(_message.Message):
     """The status details that are specific to the gateway."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: builtins.int
-    COMMITTED_FIELD_NUMBER: builtins.int
-    DECLINED_FIELD_NUMBER: builtins.int
-    IN_FLIGHT_FIELD_NUMBER: builtins.int
-    BANKS_FIELD_NUMBER: builtins.int
-    BALANCE_CHECK_FIELD_NUMBER: builtins.int
-    BALANCE_CHECK_FAILED_FIELD_NUMBER: builtins.int
-    BALANCE_CHECK_AGE_MS_FIELD_NUMBER: builtins.int
-    BALANCE_CHECK_ERROR_FIELD_NUMBER: builtins.int
-    DIVERGED_BANKS_FIELD_NUMBER: builtins.int
-    DURATIONS_FIELD_NUMBER: builtins.int
-    DURATIONS_SUM_US_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    NET_DEBIT_CAPS_FIELD_NUMBER: builtins.int
-    DAILY_LIMITS_FIELD_NUMBER: builtins.int
-    USERS_NEAR_DAILY_LIMIT_FIELD_NUMBER: builtins.int
-    DECLINED_BY_USER_LIMIT_FIELD_NUMBER: builtins.int
-    DECLINED_BY_CAP_FIELD_NUMBER: builtins.int
-    OPENING_BANKS_FIELD_NUMBER: builtins.int
-    SECOND_APPROVER_FIELD_NUMBER: builtins.int
-    WAITING_PROPOSALS_FIELD_NUMBER: builtins.int
-    NEWEST_PROPOSAL_US_FIELD_NUMBER: builtins.int
-    BALANCE_CHECK_DETAILS_FIELD_NUMBER: builtins.int
-    UNCHECKED_BANKS_FIELD_NUMBER: builtins.int
-    UNCHECKED_FOR_MS_FIELD_NUMBER: builtins.int
-    IS_SWITCH_ONLY_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    COMMITTED_FIELD_NUMBER: _builtins.int
+    DECLINED_FIELD_NUMBER: _builtins.int
+    IN_FLIGHT_FIELD_NUMBER: _builtins.int
+    BANKS_FIELD_NUMBER: _builtins.int
+    BALANCE_CHECK_FIELD_NUMBER: _builtins.int
+    BALANCE_CHECK_FAILED_FIELD_NUMBER: _builtins.int
+    BALANCE_CHECK_AGE_MS_FIELD_NUMBER: _builtins.int
+    BALANCE_CHECK_ERROR_FIELD_NUMBER: _builtins.int
+    DIVERGED_BANKS_FIELD_NUMBER: _builtins.int
+    DURATIONS_FIELD_NUMBER: _builtins.int
+    DURATIONS_SUM_US_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    NET_DEBIT_CAPS_FIELD_NUMBER: _builtins.int
+    DAILY_LIMITS_FIELD_NUMBER: _builtins.int
+    USERS_NEAR_DAILY_LIMIT_FIELD_NUMBER: _builtins.int
+    DECLINED_BY_USER_LIMIT_FIELD_NUMBER: _builtins.int
+    DECLINED_BY_CAP_FIELD_NUMBER: _builtins.int
+    OPENING_BANKS_FIELD_NUMBER: _builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: _builtins.int
+    WAITING_PROPOSALS_FIELD_NUMBER: _builtins.int
+    NEWEST_PROPOSAL_US_FIELD_NUMBER: _builtins.int
+    BALANCE_CHECK_DETAILS_FIELD_NUMBER: _builtins.int
+    UNCHECKED_BANKS_FIELD_NUMBER: _builtins.int
+    UNCHECKED_FOR_MS_FIELD_NUMBER: _builtins.int
+    IS_SWITCH_ONLY_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
     """The gateway's current epoch. The epoch is a counter that increases each time the gateway starts or a new
     leader takes over.
     """
-    committed: builtins.int
+    committed: _builtins.int
     """The total number of committed transactions in the gateway's records."""
-    declined: builtins.int
+    declined: _builtins.int
     """The total number of declined transactions in the gateway's records."""
-    in_flight: builtins.int
+    in_flight: _builtins.int
     """The number of transactions for which the gateway is waiting for the banks' votes."""
-    balance_check: builtins.str
+    balance_check: _builtins.str
     """The result of the most recent check that the banks' ledgers balance, as human-readable text. It is empty until
     the first check has run.
     """
-    balance_check_failed: builtins.bool
+    balance_check_failed: _builtins.bool
     """True if the most recent check found that the banks' ledgers do not balance."""
-    balance_check_age_ms: builtins.int
+    balance_check_age_ms: _builtins.int
     """The age of the result in `balance_check`, in milliseconds."""
-    balance_check_error: builtins.str
+    balance_check_error: _builtins.str
     """The reason why the gateway has been unable to repeat the balance check since its last result. It is empty if
     there is no such problem.
     """
-    durations_sum_us: builtins.int
+    durations_sum_us: _builtins.int
     """The sum of all the times that are counted in `durations`, in microseconds."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amounts in `net_debit_caps` and `daily_limits`, as an ISO 4217 code such as `INR`."""
-    users_near_daily_limit: builtins.int
+    users_near_daily_limit: _builtins.int
     """The number of users who have used at least 80% of their daily limit. The number can lag by one second for
     every 10,000 users who have limits.
     """
-    declined_by_user_limit: builtins.int
+    declined_by_user_limit: _builtins.int
     """The number of transactions that were declined in the current epoch because they exceeded a user's limit."""
-    declined_by_cap: builtins.int
+    declined_by_cap: _builtins.int
     """The number of transactions that were declined in the current epoch because they exceeded a bank's net debit
     cap.
     """
-    second_approver: builtins.bool
+    second_approver: _builtins.bool
     """True if changes that operators make at the web console need approval by a second operator."""
-    waiting_proposals: builtins.int
+    waiting_proposals: _builtins.int
     """The number of proposed changes that are waiting for a second operator to accept or to finish them."""
-    newest_proposal_us: builtins.int
+    newest_proposal_us: _builtins.int
     """When the newest of those proposals was made or interrupted, in Unix microseconds, or 0 if there are none."""
-    balance_check_details: builtins.str
+    balance_check_details: _builtins.str
     """The totals or the differences that the most recent balance check found, as human-readable text. Unlike
     `balance_check`, it does not include the verdict.
     """
-    unchecked_for_ms: builtins.int
+    unchecked_for_ms: _builtins.int
     """If `unchecked_banks` is not empty, the time since a balance check last read every bank, in milliseconds. If no
     check has done so, this is the time since the gateway started.
     """
-    is_switch_only: builtins.bool
+    is_switch_only: _builtins.bool
     """True if the cluster only switches payments between banks, and so has no real money of its own to reconcile or
     to pay out. That is the case if it has several banks, none of them has an IBAN, and it has never had a cashier.
     """
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankConnectionStatus]:
         """The state of the gateway's connection to each bank."""
 
-    @property
-    def diverged_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def diverged_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that are not connected because either their database or the gateway's database is stale
         or was replaced. `GetStatusResponse.warnings` contains the details.
         """
 
-    @property
-    def durations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def durations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """A histogram of the time from receiving a transaction to deciding it, since the gateway started. Each item is
         the count for one bucket. The upper bounds of the buckets are 1 ms, 2 ms, 5 ms, 10 ms and so on up to 5 s, and
         the last bucket has no upper bound.
         """
 
-    @property
-    def net_debit_caps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
+    @_builtins.property
+    def net_debit_caps(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
         """The usage of the net debit cap of every bank that has one. The cap is the most that a bank may owe the other
         banks.
         """
 
-    @property
-    def daily_limits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
+    @_builtins.property
+    def daily_limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
         """The five users who have used the largest share of their daily limit, starting with the largest share. The
         ranking can lag by one second for every 10,000 users who have limits.
         """
 
-    @property
-    def opening_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def opening_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that cannot process payments yet, because they are still opening accounts that were
         pending when they connected.
         """
 
-    @property
-    def unchecked_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unchecked_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that the most recent balance check could not read. Its result covers only the others."""
 
     def __init__(
         self,
         *,
-        epoch: builtins.int = ...,
-        committed: builtins.int = ...,
-        declined: builtins.int = ...,
-        in_flight: builtins.int = ...,
-        banks: collections.abc.Iterable[Global___BankConnectionStatus] | None = ...,
-        balance_check: builtins.str = ...,
-        balance_check_failed: builtins.bool = ...,
-        balance_check_age_ms: builtins.int = ...,
-        balance_check_error: builtins.str = ...,
-        diverged_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        durations: collections.abc.Iterable[builtins.int] | None = ...,
-        durations_sum_us: builtins.int = ...,
-        currency: builtins.str = ...,
-        net_debit_caps: collections.abc.Iterable[Global___LimitUse] | None = ...,
-        daily_limits: collections.abc.Iterable[Global___LimitUse] | None = ...,
-        users_near_daily_limit: builtins.int = ...,
-        declined_by_user_limit: builtins.int = ...,
-        declined_by_cap: builtins.int = ...,
-        opening_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        second_approver: builtins.bool = ...,
-        waiting_proposals: builtins.int = ...,
-        newest_proposal_us: builtins.int = ...,
-        balance_check_details: builtins.str = ...,
-        unchecked_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        unchecked_for_ms: builtins.int = ...,
-        is_switch_only: builtins.bool = ...,
+        epoch: _builtins.int = ...,
+        committed: _builtins.int = ...,
+        declined: _builtins.int = ...,
+        in_flight: _builtins.int = ...,
+        banks: _abc.Iterable[Global___BankConnectionStatus] | None = ...,
+        balance_check: _builtins.str = ...,
+        balance_check_failed: _builtins.bool = ...,
+        balance_check_age_ms: _builtins.int = ...,
+        balance_check_error: _builtins.str = ...,
+        diverged_banks: _abc.Iterable[_builtins.str] | None = ...,
+        durations: _abc.Iterable[_builtins.int] | None = ...,
+        durations_sum_us: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        net_debit_caps: _abc.Iterable[Global___LimitUse] | None = ...,
+        daily_limits: _abc.Iterable[Global___LimitUse] | None = ...,
+        users_near_daily_limit: _builtins.int = ...,
+        declined_by_user_limit: _builtins.int = ...,
+        declined_by_cap: _builtins.int = ...,
+        opening_banks: _abc.Iterable[_builtins.str] | None = ...,
+        second_approver: _builtins.bool = ...,
+        waiting_proposals: _builtins.int = ...,
+        newest_proposal_us: _builtins.int = ...,
+        balance_check_details: _builtins.str = ...,
+        unchecked_banks: _abc.Iterable[_builtins.str] | None = ...,
+        unchecked_for_ms: _builtins.int = ...,
+        is_switch_only: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "is_switch_only", b"is_switch_only", "net_debit_caps", b"net_debit_caps", "newest_proposal_us", b"newest_proposal_us", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balance_check", b"balance_check", "balance_check_age_ms", b"balance_check_age_ms", "balance_check_details", b"balance_check_details", "balance_check_error", b"balance_check_error", "balance_check_failed", b"balance_check_failed", "banks", b"banks", "committed", b"committed", "currency", b"currency", "daily_limits", b"daily_limits", "declined", b"declined", "declined_by_cap", b"declined_by_cap", "declined_by_user_limit", b"declined_by_user_limit", "diverged_banks", b"diverged_banks", "durations", b"durations", "durations_sum_us", b"durations_sum_us", "epoch", b"epoch", "in_flight", b"in_flight", "is_switch_only", b"is_switch_only", "net_debit_caps", b"net_debit_caps", "newest_proposal_us", b"newest_proposal_us", "opening_banks", b"opening_banks", "second_approver", b"second_approver", "unchecked_banks", b"unchecked_banks", "unchecked_for_ms", b"unchecked_for_ms", "users_near_daily_limit", b"users_near_daily_limit", "waiting_proposals", b"waiting_proposals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GatewayStatus: typing_extensions.TypeAlias = GatewayStatus
+Global___GatewayStatus: _TypeAlias = GatewayStatus  # noqa: Y015
 
-@typing.final
-class LimitUse(google.protobuf.message.Message):
+@_typing.final
+class LimitUse(_message.Message):
     """The current usage of a bank's net debit cap or of a user's daily limit."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    LIMIT_MINOR_FIELD_NUMBER: builtins.int
-    USED_MINOR_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    LIMIT_MINOR_FIELD_NUMBER: _builtins.int
+    USED_MINOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the bank or the user."""
-    limit_minor: builtins.int
+    limit_minor: _builtins.int
     """The limit, in minor units (paise for INR)."""
-    used_minor: builtins.int
+    used_minor: _builtins.int
     """The amount of the limit that is used, in minor units, including open authorizations and payments in flight. It
     is negative for a bank that is owed money. It can exceed the limit if the limit has been lowered.
     """
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        limit_minor: builtins.int = ...,
-        used_minor: builtins.int = ...,
+        name: _builtins.str = ...,
+        limit_minor: _builtins.int = ...,
+        used_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["limit_minor", b"limit_minor", "name", b"name", "used_minor", b"used_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit_minor", b"limit_minor", "name", b"name", "used_minor", b"used_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LimitUse: typing_extensions.TypeAlias = LimitUse
+Global___LimitUse: _TypeAlias = LimitUse  # noqa: Y015
 
-@typing.final
-class BankConnectionStatus(google.protobuf.message.Message):
+@_typing.final
+class BankConnectionStatus(_message.Message):
     """The state of the gateway's connection to one bank."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    IS_CONNECTED_FIELD_NUMBER: builtins.int
-    CLOCK_ERROR_S_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    IS_CONNECTED_FIELD_NUMBER: _builtins.int
+    CLOCK_ERROR_S_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the bank."""
-    address: builtins.str
+    address: _builtins.str
     """The network address at which the gateway connects to the bank."""
-    is_connected: builtins.bool
+    is_connected: _builtins.bool
     """True if the gateway is currently connected to the bank."""
-    clock_error_s: builtins.float
+    clock_error_s: _builtins.float
     """The difference between the bank's clock and the gateway's clock, in seconds. It is positive if the bank's
     clock is ahead, and 0 if the clock is not considered wrong.
     """
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        address: builtins.str = ...,
-        is_connected: builtins.bool = ...,
-        clock_error_s: builtins.float = ...,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        is_connected: _builtins.bool = ...,
+        clock_error_s: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "clock_error_s", b"clock_error_s", "is_connected", b"is_connected", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_error_s", b"clock_error_s", "is_connected", b"is_connected", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankConnectionStatus: typing_extensions.TypeAlias = BankConnectionStatus
+Global___BankConnectionStatus: _TypeAlias = BankConnectionStatus  # noqa: Y015
 
-@typing.final
-class BankStatus(google.protobuf.message.Message):
+@_typing.final
+class BankStatus(_message.Message):
     """The status details that are specific to a bank."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IN_DOUBT_FIELD_NUMBER: builtins.int
-    OLDEST_IN_DOUBT_MS_FIELD_NUMBER: builtins.int
-    GATEWAY_IS_CONNECTED_FIELD_NUMBER: builtins.int
-    CUSTOMERS_FIELD_NUMBER: builtins.int
-    NET_DUE_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    OWN_LEDGER_FIELD_NUMBER: builtins.int
-    CEILING_ROOM_MINOR_FIELD_NUMBER: builtins.int
-    IN_DOUBT_MINOR_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    in_doubt: builtins.int
+    IN_DOUBT_FIELD_NUMBER: _builtins.int
+    OLDEST_IN_DOUBT_MS_FIELD_NUMBER: _builtins.int
+    GATEWAY_IS_CONNECTED_FIELD_NUMBER: _builtins.int
+    CUSTOMERS_FIELD_NUMBER: _builtins.int
+    NET_DUE_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    OWN_LEDGER_FIELD_NUMBER: _builtins.int
+    CEILING_ROOM_MINOR_FIELD_NUMBER: _builtins.int
+    IN_DOUBT_MINOR_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    in_doubt: _builtins.int
     """The number of transactions for which the bank has voted yes but has not received the decision."""
-    oldest_in_doubt_ms: builtins.int
+    oldest_in_doubt_ms: _builtins.int
     """The age of the oldest in-doubt transaction, in milliseconds. It is 0 if there is none."""
-    gateway_is_connected: builtins.bool
+    gateway_is_connected: _builtins.bool
     """True if the gateway is currently connected to this bank."""
-    customers: builtins.int
+    customers: _builtins.int
     """The number of customer accounts at the bank."""
-    net_due_minor: builtins.int
+    net_due_minor: _builtins.int
     """The net amount that this bank owes the other banks, in minor units. It is negative if the bank is owed money."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of `net_due_minor`, as an ISO 4217 code such as `INR`."""
-    ceiling_room_minor: builtins.int
+    ceiling_room_minor: _builtins.int
     """How much more the bank may owe its customers before it reaches its ceiling, in minor units. It is set only if
     the bank has a ceiling.
     """
-    in_doubt_minor: builtins.int
+    in_doubt_minor: _builtins.int
     """The total amount of the transactions that `in_doubt` counts, in minor units."""
-    @property
+    @_builtins.property
     def own_ledger(self) -> Global___OwnLedgerStatus:
         """The state of the connection to the bank's own ledger. It is set only if the bank keeps its own ledger."""
 
-    @property
+    @_builtins.property
     def position(self) -> Global___BankPosition:
         """The bank's position as the gateway reported it within the last few seconds. It is set only if the node serves
         metrics, and the gateway has answered the node's latest request.
@@ -900,121 +999,133 @@ class BankStatus(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        in_doubt: builtins.int = ...,
-        oldest_in_doubt_ms: builtins.int = ...,
-        gateway_is_connected: builtins.bool = ...,
-        customers: builtins.int = ...,
-        net_due_minor: builtins.int = ...,
-        currency: builtins.str = ...,
+        in_doubt: _builtins.int = ...,
+        oldest_in_doubt_ms: _builtins.int = ...,
+        gateway_is_connected: _builtins.bool = ...,
+        customers: _builtins.int = ...,
+        net_due_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
         own_ledger: Global___OwnLedgerStatus | None = ...,
-        ceiling_room_minor: builtins.int | None = ...,
-        in_doubt_minor: builtins.int = ...,
+        ceiling_room_minor: _builtins.int | None = ...,
+        in_doubt_minor: _builtins.int = ...,
         position: Global___BankPosition | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "own_ledger", b"own_ledger", "position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "in_doubt_minor", b"in_doubt_minor", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger", "position", b"position"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]) -> typing.Literal["ceiling_room_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "own_ledger", b"own_ledger", "position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor", "ceiling_room_minor", b"ceiling_room_minor", "currency", b"currency", "customers", b"customers", "gateway_is_connected", b"gateway_is_connected", "in_doubt", b"in_doubt", "in_doubt_minor", b"in_doubt_minor", "net_due_minor", b"net_due_minor", "oldest_in_doubt_ms", b"oldest_in_doubt_ms", "own_ledger", b"own_ledger", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ceiling_room_minor: _TypeAlias = _typing.Literal["ceiling_room_minor"]  # noqa: Y015
+    _WhichOneofArgType__ceiling_room_minor: _TypeAlias = _typing.Literal["_ceiling_room_minor", b"_ceiling_room_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ceiling_room_minor) -> _WhichOneofReturnType__ceiling_room_minor | None: ...
 
-Global___BankStatus: typing_extensions.TypeAlias = BankStatus
+Global___BankStatus: _TypeAlias = BankStatus  # noqa: Y015
 
-@typing.final
-class BankPosition(google.protobuf.message.Message):
+@_typing.final
+class BankPosition(_message.Message):
     """What one bank owes and is owed, according to the gateway. Amounts are decimal strings in minor units."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NET_MINOR_FIELD_NUMBER: builtins.int
-    OPEN_WINDOW_FIELD_NUMBER: builtins.int
-    OPEN_WINDOW_MINOR_FIELD_NUMBER: builtins.int
-    DEBTS_MINOR_FIELD_NUMBER: builtins.int
-    CLAIMS_MINOR_FIELD_NUMBER: builtins.int
-    CAP_MINOR_FIELD_NUMBER: builtins.int
-    CAP_USED_MINOR_FIELD_NUMBER: builtins.int
-    RECALLS_TO_ANSWER_FIELD_NUMBER: builtins.int
-    net_minor: builtins.str
+    NET_MINOR_FIELD_NUMBER: _builtins.int
+    OPEN_WINDOW_FIELD_NUMBER: _builtins.int
+    OPEN_WINDOW_MINOR_FIELD_NUMBER: _builtins.int
+    DEBTS_MINOR_FIELD_NUMBER: _builtins.int
+    CLAIMS_MINOR_FIELD_NUMBER: _builtins.int
+    CAP_MINOR_FIELD_NUMBER: _builtins.int
+    CAP_USED_MINOR_FIELD_NUMBER: _builtins.int
+    RECALLS_TO_ANSWER_FIELD_NUMBER: _builtins.int
+    net_minor: _builtins.str
     """The net amount that the other banks owe this bank, which is `open_window_minor` plus `claims_minor` minus
     `debts_minor`. It is negative if the bank owes money.
     """
-    open_window: builtins.int
+    open_window: _builtins.int
     """The number of the open settlement window."""
-    open_window_minor: builtins.str
+    open_window_minor: _builtins.str
     """The amount that the bank has received in the open window, minus the amount that it has sent."""
-    debts_minor: builtins.str
+    debts_minor: _builtins.str
     """The sum of the bank's unsettled debts from closed windows, without deducting its claims."""
-    claims_minor: builtins.str
+    claims_minor: _builtins.str
     """The sum of the bank's unsettled claims from closed windows."""
-    cap_minor: builtins.str
+    cap_minor: _builtins.str
     """The bank's net debit cap. It is empty if the bank has none."""
-    cap_used_minor: builtins.str
+    cap_used_minor: _builtins.str
     """The amount that counts towards the cap, including open authorizations and payments in flight. It can be
     negative, and it can exceed the cap.
     """
-    recalls_to_answer: builtins.int
+    recalls_to_answer: _builtins.int
     """The number of payment recalls that are waiting for this bank's answer."""
     def __init__(
         self,
         *,
-        net_minor: builtins.str = ...,
-        open_window: builtins.int = ...,
-        open_window_minor: builtins.str = ...,
-        debts_minor: builtins.str = ...,
-        claims_minor: builtins.str = ...,
-        cap_minor: builtins.str = ...,
-        cap_used_minor: builtins.str = ...,
-        recalls_to_answer: builtins.int = ...,
+        net_minor: _builtins.str = ...,
+        open_window: _builtins.int = ...,
+        open_window_minor: _builtins.str = ...,
+        debts_minor: _builtins.str = ...,
+        claims_minor: _builtins.str = ...,
+        cap_minor: _builtins.str = ...,
+        cap_used_minor: _builtins.str = ...,
+        recalls_to_answer: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cap_minor", b"cap_minor", "cap_used_minor", b"cap_used_minor", "claims_minor", b"claims_minor", "debts_minor", b"debts_minor", "net_minor", b"net_minor", "open_window", b"open_window", "open_window_minor", b"open_window_minor", "recalls_to_answer", b"recalls_to_answer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cap_minor", b"cap_minor", "cap_used_minor", b"cap_used_minor", "claims_minor", b"claims_minor", "debts_minor", b"debts_minor", "net_minor", b"net_minor", "open_window", b"open_window", "open_window_minor", b"open_window_minor", "recalls_to_answer", b"recalls_to_answer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankPosition: typing_extensions.TypeAlias = BankPosition
+Global___BankPosition: _TypeAlias = BankPosition  # noqa: Y015
 
-@typing.final
-class OwnLedgerStatus(google.protobuf.message.Message):
+@_typing.final
+class OwnLedgerStatus(_message.Message):
     """The state of the connection between a bank's node and the bank's own ledger, which is the external system that
     keeps its customers' balances.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OUTBOX_FIELD_NUMBER: builtins.int
-    OLDEST_MS_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    STOPPED_FIELD_NUMBER: builtins.int
-    REDIRECTED_FIELD_NUMBER: builtins.int
-    outbox: builtins.int
+    OUTBOX_FIELD_NUMBER: _builtins.int
+    OLDEST_MS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    STOPPED_FIELD_NUMBER: _builtins.int
+    REDIRECTED_FIELD_NUMBER: _builtins.int
+    outbox: _builtins.int
     """The number of transfers that the node has ordered and the ledger has not answered yet."""
-    oldest_ms: builtins.int
+    oldest_ms: _builtins.int
     """The age of the oldest unanswered transfer, in milliseconds."""
-    error: builtins.str
+    error: _builtins.str
     """The reason why calls to the ledger's connector are failing. It is empty if they are succeeding."""
-    stopped: builtins.str
+    stopped: _builtins.str
     """The reason why the node has stopped, and votes no on transactions until an operator reconciles the ledger. It
     is empty if the node is working normally.
     """
-    redirected: builtins.int
+    redirected: _builtins.int
     """The total number of transfers that were redirected to the internal account `@unapplied`, because a customer's
     account rejected them.
     """
     def __init__(
         self,
         *,
-        outbox: builtins.int = ...,
-        oldest_ms: builtins.int = ...,
-        error: builtins.str = ...,
-        stopped: builtins.str = ...,
-        redirected: builtins.int = ...,
+        outbox: _builtins.int = ...,
+        oldest_ms: _builtins.int = ...,
+        error: _builtins.str = ...,
+        stopped: _builtins.str = ...,
+        redirected: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "oldest_ms", b"oldest_ms", "outbox", b"outbox", "redirected", b"redirected", "stopped", b"stopped"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "oldest_ms", b"oldest_ms", "outbox", b"outbox", "redirected", b"redirected", "stopped", b"stopped"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___OwnLedgerStatus: typing_extensions.TypeAlias = OwnLedgerStatus
+Global___OwnLedgerStatus: _TypeAlias = OwnLedgerStatus  # noqa: Y015
 
-@typing.final
-class TracePaymentRequest(google.protobuf.message.Message):
+@_typing.final
+class TracePaymentRequest(_message.Message):
     """The request message of `TracePayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The transaction ID, which begins with `txn_`. A bare payment ID is also accepted, and matches the transactions
     of every initiator who has used that ID. For a customer, it matches only the transaction that the customer
     ordered. Required.
@@ -1023,21 +1134,25 @@ class TracePaymentRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
+        payment_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TracePaymentRequest: typing_extensions.TypeAlias = TracePaymentRequest
+Global___TracePaymentRequest: _TypeAlias = TracePaymentRequest  # noqa: Y015
 
-@typing.final
-class TracePaymentResponse(google.protobuf.message.Message):
+@_typing.final
+class TracePaymentResponse(_message.Message):
     """The response message of `TracePayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRACES_FIELD_NUMBER: builtins.int
-    @property
-    def traces(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PaymentTrace]:
+    TRACES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def traces(self) -> _containers.RepeatedCompositeFieldContainer[Global___PaymentTrace]:
         """One trace for each matching transaction. There can be several if different initiators used the same bare
         payment ID.
         """
@@ -1045,90 +1160,94 @@ class TracePaymentResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        traces: collections.abc.Iterable[Global___PaymentTrace] | None = ...,
+        traces: _abc.Iterable[Global___PaymentTrace] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["traces", b"traces"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["traces", b"traces"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TracePaymentResponse: typing_extensions.TypeAlias = TracePaymentResponse
+Global___TracePaymentResponse: _TypeAlias = TracePaymentResponse  # noqa: Y015
 
-@typing.final
-class PaymentTrace(google.protobuf.message.Message):
+@_typing.final
+class PaymentTrace(_message.Message):
     """Everything that the gateway and the banks have recorded about one transaction."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    BANKS_FIELD_NUMBER: builtins.int
-    RESOLUTION_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    PAYER_VOTED_AT_US_FIELD_NUMBER: builtins.int
-    PAYEE_VOTED_AT_US_FIELD_NUMBER: builtins.int
-    INITIATOR_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    PERSON_NAME_FIELD_NUMBER: builtins.int
-    TILL_NAME_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    BANKS_FIELD_NUMBER: _builtins.int
+    RESOLUTION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    PAYER_VOTED_AT_US_FIELD_NUMBER: _builtins.int
+    PAYEE_VOTED_AT_US_FIELD_NUMBER: _builtins.int
+    INITIATOR_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    PAYMENT_REQUEST_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    PERSON_NAME_FIELD_NUMBER: _builtins.int
+    TILL_NAME_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
     """The gateway's epoch in which the transaction was decided, or the current epoch if it is still in flight."""
-    resolution: builtins.str
+    resolution: _builtins.str
     """If an operator resolved the transaction manually, the operator's name and reason. A customer sees only
     `by hand`. It is empty if the transaction was not resolved manually.
     """
-    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    kind: _payment_pb2.TransactionKind.ValueType
     """The kind of the transaction as it is recorded internally. For example, a charge appears here as a charge, even
     if `payment` shows it as a payment.
     """
-    payer_voted_at_us: builtins.int
+    payer_voted_at_us: _builtins.int
     """The time at which the vote of the payer's bank reached the gateway, as Unix time in microseconds. It is 0 if
     the vote has not arrived, or arrived after the decision.
     """
-    payee_voted_at_us: builtins.int
+    payee_voted_at_us: _builtins.int
     """The time at which the vote of the payee's bank reached the gateway, as Unix time in microseconds. It is 0 if
     the vote has not arrived, or arrived after the decision.
     """
-    initiator: builtins.str
+    initiator: _builtins.str
     """The initiator who ordered the transaction and chose its payment ID: a user name, `@operator` or `@gateway`."""
-    actor: builtins.str
+    actor: _builtins.str
     """If an operator ordered the transaction, the name of that person. The reason that they gave is in the memo of
     `payment`.
     """
-    is_cash: builtins.bool
+    is_cash: _builtins.bool
     """True if staff have marked a deposit or a withdrawal as paid in cash. Customers do not see the mark."""
-    window: builtins.int
+    window: _builtins.int
     """The number of the settlement window in which the transaction was decided. It is 0 while the transaction is in
     flight.
     """
-    merchant_name: builtins.str
+    merchant_name: _builtins.str
     """The current registered name of the merchant that is the calling customer's counterparty. It is empty
     if the other party is not a merchant, or if the caller is not a customer.
     """
-    person_name: builtins.str
+    person_name: _builtins.str
     """The shortened display name of the calling customer's counterparty in a committed transaction, if that is a
     person who has one. Only the web console receives it.
     """
-    till_name: builtins.str
+    till_name: _builtins.str
     """The name of the till that has made the sale, even if it was unpaired since. The payer does not receive it."""
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The transaction as the gateway has recorded it."""
 
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___BankTrace]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTrace]:
         """The records of the banks that took part in the transaction, ordered by bank name."""
 
-    @property
-    def reference(self) -> interbank.v1.bank_pb2.PaymentKey:
+    @_builtins.property
+    def reference(self) -> _bank_pb2.PaymentKey:
         """The earlier transaction that this transaction refers to, such as the original payment of a refund. It is not
         set if there is none.
         """
 
-    @property
-    def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+    @_builtins.property
+    def payment_request(self) -> _checkout_pb2.PaymentRequest:
         """If the transaction is a payment request, the current state of that request. Its link, return URL, metadata and
         idempotency key are omitted.
         """
@@ -1136,82 +1255,85 @@ class PaymentTrace(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        epoch: builtins.int = ...,
-        banks: collections.abc.Iterable[Global___BankTrace] | None = ...,
-        resolution: builtins.str = ...,
-        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
-        reference: interbank.v1.bank_pb2.PaymentKey | None = ...,
-        payer_voted_at_us: builtins.int = ...,
-        payee_voted_at_us: builtins.int = ...,
-        initiator: builtins.str = ...,
-        actor: builtins.str = ...,
-        is_cash: builtins.bool = ...,
-        window: builtins.int = ...,
-        payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
-        merchant_name: builtins.str = ...,
-        person_name: builtins.str = ...,
-        till_name: builtins.str = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        epoch: _builtins.int = ...,
+        banks: _abc.Iterable[Global___BankTrace] | None = ...,
+        resolution: _builtins.str = ...,
+        kind: _payment_pb2.TransactionKind.ValueType = ...,
+        reference: _bank_pb2.PaymentKey | None = ...,
+        payer_voted_at_us: _builtins.int = ...,
+        payee_voted_at_us: _builtins.int = ...,
+        initiator: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        is_cash: _builtins.bool = ...,
+        window: _builtins.int = ...,
+        payment_request: _checkout_pb2.PaymentRequest | None = ...,
+        merchant_name: _builtins.str = ...,
+        person_name: _builtins.str = ...,
+        till_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "till_name", b"till_name", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "till_name", b"till_name", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PaymentTrace: typing_extensions.TypeAlias = PaymentTrace
+Global___PaymentTrace: _TypeAlias = PaymentTrace  # noqa: Y015
 
-@typing.final
-class SearchPaymentsRequest(google.protobuf.message.Message):
+@_typing.final
+class SearchPaymentsRequest(_message.Message):
     """The conditions of a search. A transaction must meet all of them, and a condition that is empty or 0 is ignored."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    DECIDED_FROM_US_FIELD_NUMBER: builtins.int
-    DECIDED_BEFORE_US_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    SHORT_REFERENCE_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    DECIDED_FROM_US_FIELD_NUMBER: _builtins.int
+    DECIDED_BEFORE_US_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    SHORT_REFERENCE_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """Selects the transaction with this transaction ID. A bare payment ID is also accepted, and selects the
     transactions of every initiator who has used that ID.
     """
-    user: builtins.str
+    user: _builtins.str
     """Selects the transactions in this user's history. Declined payments to the user are not part of that history."""
-    bank: builtins.str
+    bank: _builtins.str
     """Selects transactions in which this bank holds the payer's or the payee's account. If `user` is also set, that
     user's account must be at this bank.
     """
-    outcome: interbank.v1.payment_pb2.Outcome.ValueType
+    outcome: _payment_pb2.Outcome.ValueType
     """Selects transactions with this outcome."""
-    kind: interbank.v1.payment_pb2.TransactionKind.ValueType
+    kind: _payment_pb2.TransactionKind.ValueType
     """Selects transactions of this kind."""
-    window: builtins.int
+    window: _builtins.int
     """Selects the transactions in the settlement window with this number. The call fails with `NOT_FOUND` if the
     window does not exist.
     """
-    before: builtins.int
+    before: _builtins.int
     """The pagination cursor: only transactions with a lower sequence number are returned. Pass the `next_before` of
     the previous page, or 0 for the first page.
     """
-    page_size: builtins.int
+    page_size: _builtins.int
     """The maximum number of transactions to return. The default is 50, and values above 500 are treated as 500."""
-    decided_from_us: builtins.int
+    decided_from_us: _builtins.int
     """Selects transactions that were decided at or after this time, given as Unix time in microseconds."""
-    decided_before_us: builtins.int
+    decided_before_us: _builtins.int
     """Selects transactions that were decided before this time, given as Unix time in microseconds."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """Selects transactions with exactly this amount, in minor units (paise for INR)."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """Selects transactions with exactly this end-to-end ID, which is the payer's reference. A refund, capture, void
     or expiry matches if its original transaction has the ID.
     """
-    short_reference: builtins.str
+    short_reference: _builtins.str
     """Selects transactions whose receipt shows these six digits, such as `664-846`. Spaces and punctuation are
     ignored. Several transactions can share a reference. References are not indexed, so each call examines a
     limited number of the transactions that meet the other conditions.
@@ -1221,74 +1343,82 @@ class SearchPaymentsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        user: builtins.str = ...,
-        bank: builtins.str = ...,
-        outcome: interbank.v1.payment_pb2.Outcome.ValueType = ...,
-        kind: interbank.v1.payment_pb2.TransactionKind.ValueType = ...,
-        window: builtins.int = ...,
-        before: builtins.int = ...,
-        page_size: builtins.int = ...,
-        decided_from_us: builtins.int = ...,
-        decided_before_us: builtins.int = ...,
-        amount_minor: builtins.int = ...,
-        end_to_end_id: builtins.str = ...,
-        short_reference: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        user: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        outcome: _payment_pb2.Outcome.ValueType = ...,
+        kind: _payment_pb2.TransactionKind.ValueType = ...,
+        window: _builtins.int = ...,
+        before: _builtins.int = ...,
+        page_size: _builtins.int = ...,
+        decided_from_us: _builtins.int = ...,
+        decided_before_us: _builtins.int = ...,
+        amount_minor: _builtins.int = ...,
+        end_to_end_id: _builtins.str = ...,
+        short_reference: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "bank", b"bank", "before", b"before", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "end_to_end_id", b"end_to_end_id", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "short_reference", b"short_reference", "user", b"user", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "bank", b"bank", "before", b"before", "decided_before_us", b"decided_before_us", "decided_from_us", b"decided_from_us", "end_to_end_id", b"end_to_end_id", "kind", b"kind", "outcome", b"outcome", "page_size", b"page_size", "payment_id", b"payment_id", "short_reference", b"short_reference", "user", b"user", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SearchPaymentsRequest: typing_extensions.TypeAlias = SearchPaymentsRequest
+Global___SearchPaymentsRequest: _TypeAlias = SearchPaymentsRequest  # noqa: Y015
 
-@typing.final
-class SearchPaymentsResponse(google.protobuf.message.Message):
+@_typing.final
+class SearchPaymentsResponse(_message.Message):
     """The response message of `SearchPayments`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENTS_FIELD_NUMBER: builtins.int
-    NEXT_BEFORE_FIELD_NUMBER: builtins.int
-    SEARCHED_BACK_TO_US_FIELD_NUMBER: builtins.int
-    next_before: builtins.int
+    PAYMENTS_FIELD_NUMBER: _builtins.int
+    NEXT_BEFORE_FIELD_NUMBER: _builtins.int
+    SEARCHED_BACK_TO_US_FIELD_NUMBER: _builtins.int
+    next_before: _builtins.int
     """The value to pass as `before` to request the next page. It is 0 if no older transaction can match."""
-    searched_back_to_us: builtins.int
+    searched_back_to_us: _builtins.int
     """If `next_before` is set, the time of that decision, in microseconds since the Unix epoch. Older transactions
     are left to the next page.
     """
-    @property
-    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FoundPayment]:
+    @_builtins.property
+    def payments(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundPayment]:
         """The matching transactions on this page, newest first."""
 
     def __init__(
         self,
         *,
-        payments: collections.abc.Iterable[Global___FoundPayment] | None = ...,
-        next_before: builtins.int = ...,
-        searched_back_to_us: builtins.int = ...,
+        payments: _abc.Iterable[Global___FoundPayment] | None = ...,
+        next_before: _builtins.int = ...,
+        searched_back_to_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_before", b"next_before", "payments", b"payments", "searched_back_to_us", b"searched_back_to_us"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_before", b"next_before", "payments", b"payments", "searched_back_to_us", b"searched_back_to_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SearchPaymentsResponse: typing_extensions.TypeAlias = SearchPaymentsResponse
+Global___SearchPaymentsResponse: _TypeAlias = SearchPaymentsResponse  # noqa: Y015
 
-@typing.final
-class FoundPayment(google.protobuf.message.Message):
+@_typing.final
+class FoundPayment(_message.Message):
     """A transaction in the results of `SearchPayments`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    INITIATOR_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    PAYMENT_REQUEST_FIELD_NUMBER: builtins.int
-    initiator: builtins.str
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    INITIATOR_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    PAYMENT_REQUEST_FIELD_NUMBER: _builtins.int
+    initiator: _builtins.str
     """The initiator who ordered the transaction and chose its payment ID: a user name, `@operator` or `@gateway`."""
-    sequence: builtins.int
+    sequence: _builtins.int
     """The position of the transaction in the gateway's log of decisions, starting at 1."""
-    @property
-    def payment(self) -> interbank.v1.payment_pb2.Payment:
+    @_builtins.property
+    def payment(self) -> _payment_pb2.Payment:
         """The transaction, including its refunded amount or the state of its authorization."""
 
-    @property
-    def payment_request(self) -> interbank.v1.checkout_pb2.PaymentRequest:
+    @_builtins.property
+    def payment_request(self) -> _checkout_pb2.PaymentRequest:
         """If the transaction is a payment request, the current state of that request. Its link, return URL, metadata and
         idempotency key are omitted.
         """
@@ -1296,347 +1426,397 @@ class FoundPayment(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment: interbank.v1.payment_pb2.Payment | None = ...,
-        initiator: builtins.str = ...,
-        sequence: builtins.int = ...,
-        payment_request: interbank.v1.checkout_pb2.PaymentRequest | None = ...,
+        payment: _payment_pb2.Payment | None = ...,
+        initiator: _builtins.str = ...,
+        sequence: _builtins.int = ...,
+        payment_request: _checkout_pb2.PaymentRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment", "payment_request", b"payment_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["initiator", b"initiator", "payment", b"payment", "payment_request", b"payment_request", "sequence", b"sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "payment_request", b"payment_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["initiator", b"initiator", "payment", b"payment", "payment_request", b"payment_request", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FoundPayment: typing_extensions.TypeAlias = FoundPayment
+Global___FoundPayment: _TypeAlias = FoundPayment  # noqa: Y015
 
-@typing.final
-class BankTrace(google.protobuf.message.Message):
+@_typing.final
+class BankTrace(_message.Message):
     """One bank's records of a traced transaction."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank."""
-    error: builtins.str
+    error: _builtins.str
     """The reason why the bank's records could not be read. It is empty if the bank responded."""
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.BankTransaction]:
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.BankTransaction]:
         """The bank's record of each attempt to execute the transaction. The list is empty if the bank was unavailable."""
 
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        transactions: collections.abc.Iterable[interbank.v1.bank_pb2.BankTransaction] | None = ...,
-        error: builtins.str = ...,
+        bank: _builtins.str = ...,
+        transactions: _abc.Iterable[_bank_pb2.BankTransaction] | None = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "error", b"error", "transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "error", b"error", "transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BankTrace: typing_extensions.TypeAlias = BankTrace
+Global___BankTrace: _TypeAlias = BankTrace  # noqa: Y015
 
-@typing.final
-class GetInDoubtStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class GetInDoubtStatusRequest(_message.Message):
     """The request message of `GetInDoubtStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.TransactionKey]:
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.TransactionKey]:
         """The attempts whose status to explain."""
 
     def _unary_response(self) -> GetInDoubtStatusResponse: ...
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[interbank.v1.bank_pb2.TransactionKey] | None = ...,
+        transactions: _abc.Iterable[_bank_pb2.TransactionKey] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetInDoubtStatusRequest: typing_extensions.TypeAlias = GetInDoubtStatusRequest
+Global___GetInDoubtStatusRequest: _TypeAlias = GetInDoubtStatusRequest  # noqa: Y015
 
-@typing.final
-class GetInDoubtStatusResponse(google.protobuf.message.Message):
+@_typing.final
+class GetInDoubtStatusResponse(_message.Message):
     """The response message of `GetInDoubtStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATUSES_FIELD_NUMBER: builtins.int
-    @property
-    def statuses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    STATUSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def statuses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A human-readable status for each requested attempt, in the order of the request."""
 
     def __init__(
         self,
         *,
-        statuses: collections.abc.Iterable[builtins.str] | None = ...,
+        statuses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["statuses", b"statuses"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["statuses", b"statuses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetInDoubtStatusResponse: typing_extensions.TypeAlias = GetInDoubtStatusResponse
+Global___GetInDoubtStatusResponse: _TypeAlias = GetInDoubtStatusResponse  # noqa: Y015
 
-@typing.final
-class ResolveInDoubtRequest(google.protobuf.message.Message):
+@_typing.final
+class ResolveInDoubtRequest(_message.Message):
     """The request message of `ResolveInDoubt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    TRANSACTION_FIELD_NUMBER: builtins.int
-    COMMIT_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of a bank at which the transaction is in doubt. Required."""
-    commit: builtins.bool
+    commit: _builtins.bool
     """True to commit the transaction, or false to abort it."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes the decision, which is recorded and appears in every audit. It is
     required with the operator's certificate. In a call from the web console, the token's user is recorded
     instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the decision, which is recorded and appears in every audit: one line of 1 to 200 characters.
     Required.
     """
-    @property
-    def transaction(self) -> interbank.v1.bank_pb2.TransactionKey:
+    @_builtins.property
+    def transaction(self) -> _bank_pb2.TransactionKey:
         """The in-doubt attempt to resolve. Required."""
 
     def _unary_response(self) -> ResolveInDoubtResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        transaction: interbank.v1.bank_pb2.TransactionKey | None = ...,
-        commit: builtins.bool = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        bank: _builtins.str = ...,
+        transaction: _bank_pb2.TransactionKey | None = ...,
+        commit: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["transaction", b"transaction"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "commit", b"commit", "reason", b"reason", "transaction", b"transaction"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bank", b"bank", "commit", b"commit", "reason", b"reason", "transaction", b"transaction"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveInDoubtRequest: typing_extensions.TypeAlias = ResolveInDoubtRequest
+Global___ResolveInDoubtRequest: _TypeAlias = ResolveInDoubtRequest  # noqa: Y015
 
-@typing.final
-class ResolveInDoubtResponse(google.protobuf.message.Message):
+@_typing.final
+class ResolveInDoubtResponse(_message.Message):
     """The response message of `ResolveInDoubt`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveInDoubtResponse: typing_extensions.TypeAlias = ResolveInDoubtResponse
+Global___ResolveInDoubtResponse: _TypeAlias = ResolveInDoubtResponse  # noqa: Y015
 
-@typing.final
-class ReadmitBankRequest(google.protobuf.message.Message):
+@_typing.final
+class ReadmitBankRequest(_message.Message):
     """The request message of `ReadmitBank`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who vouches for the rebuilt ledger. Required."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the recovery, which every audit lists: one line of 1 to 200 characters. Required."""
     def _unary_response(self) -> ReadmitBankResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        bank: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bank", b"bank", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadmitBankRequest: typing_extensions.TypeAlias = ReadmitBankRequest
+Global___ReadmitBankRequest: _TypeAlias = ReadmitBankRequest  # noqa: Y015
 
-@typing.final
-class ReadmitBankResponse(google.protobuf.message.Message):
+@_typing.final
+class ReadmitBankResponse(_message.Message):
     """The response message of `ReadmitBank`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WAS_REFUSED_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
-    was_refused: builtins.bool
+    WAS_REFUSED_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: _builtins.int
+    was_refused: _builtins.bool
     """True if this call recorded a recovery. It is false if the gateway already accepted the bank's ledger."""
-    address: builtins.str
+    address: _builtins.str
     """The address at which the gateway is connected to the bank, as `host:port`."""
-    has_own_ledger: builtins.bool
+    has_own_ledger: _builtins.bool
     """True if the bank keeps its own ledger, which must be reconciled after a recovery."""
     def __init__(
         self,
         *,
-        was_refused: builtins.bool = ...,
-        address: builtins.str = ...,
-        has_own_ledger: builtins.bool = ...,
+        was_refused: _builtins.bool = ...,
+        address: _builtins.str = ...,
+        has_own_ledger: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "has_own_ledger", b"has_own_ledger", "was_refused", b"was_refused"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "has_own_ledger", b"has_own_ledger", "was_refused", b"was_refused"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadmitBankResponse: typing_extensions.TypeAlias = ReadmitBankResponse
+Global___ReadmitBankResponse: _TypeAlias = ReadmitBankResponse  # noqa: Y015
 
-@typing.final
-class CollectInDoubtRequest(google.protobuf.message.Message):
+@_typing.final
+class CollectInDoubtRequest(_message.Message):
     """The request message of `CollectInDoubt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """If set, only transactions with this transaction ID or payment ID are listed."""
     def _unary_response(self) -> CollectInDoubtResponse: ...
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
+        payment_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CollectInDoubtRequest: typing_extensions.TypeAlias = CollectInDoubtRequest
+Global___CollectInDoubtRequest: _TypeAlias = CollectInDoubtRequest  # noqa: Y015
 
-@typing.final
-class CollectInDoubtResponse(google.protobuf.message.Message):
+@_typing.final
+class CollectInDoubtResponse(_message.Message):
     """The response message of `CollectInDoubt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    TOTAL_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    total: builtins.int
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
     """The total number of matching in-doubt transactions, including those that are not listed."""
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___InDoubtTransaction]:
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___InDoubtTransaction]:
         """Up to 200 of the oldest in-doubt transactions. A transaction that is in doubt at two banks is listed twice."""
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that did not respond. Their in-doubt transactions are neither listed nor counted."""
 
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[Global___InDoubtTransaction] | None = ...,
-        total: builtins.int = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        transactions: _abc.Iterable[Global___InDoubtTransaction] | None = ...,
+        total: _builtins.int = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["total", b"total", "transactions", b"transactions", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["total", b"total", "transactions", b"transactions", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CollectInDoubtResponse: typing_extensions.TypeAlias = CollectInDoubtResponse
+Global___CollectInDoubtResponse: _TypeAlias = CollectInDoubtResponse  # noqa: Y015
 
-@typing.final
-class InDoubtTransaction(google.protobuf.message.Message):
+@_typing.final
+class InDoubtTransaction(_message.Message):
     """A transaction for which one bank has voted yes but has not received the gateway's decision."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    HOLD_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    NEEDS_RESOLUTION_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    NEEDS_RESOLUTION_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank at which the transaction is in doubt."""
-    status: builtins.str
+    status: _builtins.str
     """A human-readable explanation of what the gateway knows about the transaction."""
-    needs_resolution: builtins.bool
+    needs_resolution: _builtins.bool
     """True if the gateway has no decision and will never make one. An operator must then resolve the transaction
     with `ResolveInDoubt`.
     """
-    @property
-    def hold(self) -> interbank.v1.bank_pb2.BankTransaction:
+    @_builtins.property
+    def hold(self) -> _bank_pb2.BankTransaction:
         """The bank's record of the transaction."""
 
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        hold: interbank.v1.bank_pb2.BankTransaction | None = ...,
-        status: builtins.str = ...,
-        needs_resolution: builtins.bool = ...,
+        bank: _builtins.str = ...,
+        hold: _bank_pb2.BankTransaction | None = ...,
+        status: _builtins.str = ...,
+        needs_resolution: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["hold", b"hold"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "hold", b"hold", "needs_resolution", b"needs_resolution", "status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "hold", b"hold", "needs_resolution", b"needs_resolution", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InDoubtTransaction: typing_extensions.TypeAlias = InDoubtTransaction
+Global___InDoubtTransaction: _TypeAlias = InDoubtTransaction  # noqa: Y015
 
-@typing.final
-class RetryInDoubtRequest(google.protobuf.message.Message):
+@_typing.final
+class RetryInDoubtRequest(_message.Message):
     """The request message of `RetryInDoubt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank that should ask the gateway for its decisions. Required."""
-    payment_id: builtins.str
+    payment_id: _builtins.str
     """The transaction ID or payment ID that prompted the retry. Required. It is only recorded in the audit log: the
     bank asks about all of its in-doubt transactions.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason for the retry, which is recorded in the audit log: one line of 1 to 200 characters. Required."""
     def _unary_response(self) -> RetryInDoubtResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        payment_id: builtins.str = ...,
-        reason: builtins.str = ...,
+        bank: _builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "payment_id", b"payment_id", "reason", b"reason"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "payment_id", b"payment_id", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RetryInDoubtRequest: typing_extensions.TypeAlias = RetryInDoubtRequest
+Global___RetryInDoubtRequest: _TypeAlias = RetryInDoubtRequest  # noqa: Y015
 
-@typing.final
-class RetryInDoubtResponse(google.protobuf.message.Message):
+@_typing.final
+class RetryInDoubtResponse(_message.Message):
     """The response message of `RetryInDoubt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REQUESTED_FIELD_NUMBER: builtins.int
-    DECIDED_FIELD_NUMBER: builtins.int
-    requested: builtins.int
+    REQUESTED_FIELD_NUMBER: _builtins.int
+    DECIDED_FIELD_NUMBER: _builtins.int
+    requested: _builtins.int
     """The number of in-doubt transactions that the bank asked the gateway about."""
-    decided: builtins.int
+    decided: _builtins.int
     """The number of in-doubt transactions for which the gateway returned a decision."""
     def __init__(
         self,
         *,
-        requested: builtins.int = ...,
-        decided: builtins.int = ...,
+        requested: _builtins.int = ...,
+        decided: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["decided", b"decided", "requested", b"requested"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decided", b"decided", "requested", b"requested"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RetryInDoubtResponse: typing_extensions.TypeAlias = RetryInDoubtResponse
+Global___RetryInDoubtResponse: _TypeAlias = RetryInDoubtResponse  # noqa: Y015
 
-@typing.final
-class SearchAuditLogRequest(google.protobuf.message.Message):
+@_typing.final
+class SearchAuditLogRequest(_message.Message):
     """The conditions of a search of the audit log. A record must meet all of them, and an empty condition is ignored."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    ACTION_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    ACTION_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """Selects the records of this user's actions, and of what staff have done to this user or the user's accounts.
     The actor who was specified in a call with the operator's certificate counts as a user.
     """
-    action: builtins.str
+    action: _builtins.str
     """Selects records with this action, such as `login` or `denied`."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """The maximum number of records to return. The default is 50, and the maximum is 200."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to start with the newest records. A token is valid
     only at the replica that returned it.
     """
@@ -1645,190 +1825,222 @@ class SearchAuditLogRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        action: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        user: _builtins.str = ...,
+        action: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["action", b"action", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "page_size", b"page_size", "page_token", b"page_token", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SearchAuditLogRequest: typing_extensions.TypeAlias = SearchAuditLogRequest
+Global___SearchAuditLogRequest: _TypeAlias = SearchAuditLogRequest  # noqa: Y015
 
-@typing.final
-class SearchAuditLogResponse(google.protobuf.message.Message):
+@_typing.final
+class SearchAuditLogResponse(_message.Message):
     """The response message of `SearchAuditLog`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECORDS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SEARCHED_BACK_TO_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    RECORDS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SEARCHED_BACK_TO_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to continue the search. It is empty if no older record can match."""
-    searched_back_to: builtins.str
+    searched_back_to: _builtins.str
     """The timestamp (the `at` value) of the oldest record that this call examined. It is set only together with
     `next_page_token`.
     """
-    @property
-    def records(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___AuditRecord]:
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditRecord]:
         """The matching records on this page, newest first."""
 
     def __init__(
         self,
         *,
-        records: collections.abc.Iterable[Global___AuditRecord] | None = ...,
-        next_page_token: builtins.str = ...,
-        searched_back_to: builtins.str = ...,
+        records: _abc.Iterable[Global___AuditRecord] | None = ...,
+        next_page_token: _builtins.str = ...,
+        searched_back_to: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "records", b"records", "searched_back_to", b"searched_back_to"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "records", b"records", "searched_back_to", b"searched_back_to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SearchAuditLogResponse: typing_extensions.TypeAlias = SearchAuditLogResponse
+Global___SearchAuditLogResponse: _TypeAlias = SearchAuditLogResponse  # noqa: Y015
 
-@typing.final
-class AuditRecord(google.protobuf.message.Message):
+@_typing.final
+class AuditRecord(_message.Message):
     """One record from the gateway's audit log."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    JSON_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    json: builtins.str
+    JSON_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    json: _builtins.str
     """The line from the log, which is a JSON object. It always contains the time in `at` and the type of action in
     `action`.
     """
-    page_token: builtins.str
+    page_token: _builtins.str
     """A page token that requests a page beginning with this record."""
     def __init__(
         self,
         *,
-        json: builtins.str = ...,
-        page_token: builtins.str = ...,
+        json: _builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["json", b"json", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["json", b"json", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuditRecord: typing_extensions.TypeAlias = AuditRecord
+Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
 
-@typing.final
-class CreateSnapshotRequest(google.protobuf.message.Message):
+@_typing.final
+class CreateSnapshotRequest(_message.Message):
     """The request message of `CreateSnapshot`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RETAIN_STATE_FIELD_NUMBER: builtins.int
-    ALLOW_ABSENT_FIELD_NUMBER: builtins.int
-    retain_state: builtins.bool
+    RETAIN_STATE_FIELD_NUMBER: _builtins.int
+    ALLOW_ABSENT_FIELD_NUMBER: _builtins.int
+    retain_state: _builtins.bool
     """If true, the banks retain their accounts and holds as of the snapshot, so that `AuditService.ReadSnapshot` can
     read them. This option requires the operator's certificate.
     """
-    allow_absent: builtins.bool
+    allow_absent: _builtins.bool
     """If true, the snapshot leaves out the banks that are unavailable, and lists them in `absent_banks`."""
     def _unary_response(self) -> CreateSnapshotResponse: ...
     def __init__(
         self,
         *,
-        retain_state: builtins.bool = ...,
-        allow_absent: builtins.bool = ...,
+        retain_state: _builtins.bool = ...,
+        allow_absent: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["allow_absent", b"allow_absent", "retain_state", b"retain_state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_absent", b"allow_absent", "retain_state", b"retain_state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateSnapshotRequest: typing_extensions.TypeAlias = CreateSnapshotRequest
+Global___CreateSnapshotRequest: _TypeAlias = CreateSnapshotRequest  # noqa: Y015
 
-@typing.final
-class CreateSnapshotResponse(google.protobuf.message.Message):
+@_typing.final
+class CreateSnapshotResponse(_message.Message):
     """The response message of `CreateSnapshot`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class AbsentBanksEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class AbsentBanksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SNAPSHOT_NUMBER_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    HEAD_FIELD_NUMBER: builtins.int
-    BANKS_FIELD_NUMBER: builtins.int
-    ABSENT_BANKS_FIELD_NUMBER: builtins.int
-    TIMELINE_FIELD_NUMBER: builtins.int
-    snapshot_number: builtins.int
+    SNAPSHOT_NUMBER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    HEAD_FIELD_NUMBER: _builtins.int
+    BANKS_FIELD_NUMBER: _builtins.int
+    ABSENT_BANKS_FIELD_NUMBER: _builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
+    snapshot_number: _builtins.int
     """The number of the snapshot, to pass to `AuditService.ReadSnapshot`."""
-    epoch: builtins.int
+    epoch: _builtins.int
     """The gateway's epoch in which the snapshot was taken."""
-    timeline: builtins.int
+    timeline: _builtins.int
     """The timeline of the gateway's history. A recovery that may have lost or discarded records starts a higher one."""
-    @property
-    def head(self) -> interbank.v1.bank_pb2.ChainHead:
+    @_builtins.property
+    def head(self) -> _bank_pb2.ChainHead:
         """The newest entry of the gateway's hash chain at the snapshot."""
 
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.BankSnapshot]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.BankSnapshot]:
         """A summary of each bank's ledger at the snapshot."""
 
-    @property
-    def absent_banks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def absent_banks(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps the name of each bank that the snapshot leaves out to the reason. Retired banks are not listed."""
 
     def __init__(
         self,
         *,
-        snapshot_number: builtins.int = ...,
-        epoch: builtins.int = ...,
-        head: interbank.v1.bank_pb2.ChainHead | None = ...,
-        banks: collections.abc.Iterable[interbank.v1.bank_pb2.BankSnapshot] | None = ...,
-        absent_banks: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        timeline: builtins.int = ...,
+        snapshot_number: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        head: _bank_pb2.ChainHead | None = ...,
+        banks: _abc.Iterable[_bank_pb2.BankSnapshot] | None = ...,
+        absent_banks: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        timeline: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["head", b"head"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["absent_banks", b"absent_banks", "banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number", "timeline", b"timeline"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_banks", b"absent_banks", "banks", b"banks", "epoch", b"epoch", "head", b"head", "snapshot_number", b"snapshot_number", "timeline", b"timeline"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateSnapshotResponse: typing_extensions.TypeAlias = CreateSnapshotResponse
+Global___CreateSnapshotResponse: _TypeAlias = CreateSnapshotResponse  # noqa: Y015
 
-@typing.final
-class CollectTotalsRequest(google.protobuf.message.Message):
+@_typing.final
+class CollectTotalsRequest(_message.Message):
     """The request message of `CollectTotals`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> CollectTotalsResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CollectTotalsRequest: typing_extensions.TypeAlias = CollectTotalsRequest
+Global___CollectTotalsRequest: _TypeAlias = CollectTotalsRequest  # noqa: Y015
 
-@typing.final
-class CollectTotalsResponse(google.protobuf.message.Message):
+@_typing.final
+class CollectTotalsResponse(_message.Message):
     """The response message of `CollectTotals`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANKS_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.GetTotalsResponse]:
+    BANKS_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.GetTotalsResponse]:
         """The totals of each bank that responded."""
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that did not respond."""
 
     def __init__(
         self,
         *,
-        banks: collections.abc.Iterable[interbank.v1.bank_pb2.GetTotalsResponse] | None = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
+        banks: _abc.Iterable[_bank_pb2.GetTotalsResponse] | None = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["banks", b"banks", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["banks", b"banks", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CollectTotalsResponse: typing_extensions.TypeAlias = CollectTotalsResponse
+Global___CollectTotalsResponse: _TypeAlias = CollectTotalsResponse  # noqa: Y015

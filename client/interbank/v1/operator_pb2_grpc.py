@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import operator_pb2 as interbank_dot_v1_dot_operator__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/operator_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/operator_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class NodeServiceStub(object):
+class NodeServiceStub:
     """Reports the status of one node. The gateway and every bank serve it.
     """
 
@@ -47,7 +47,7 @@ class NodeServiceStub(object):
                 _registered_method=True)
 
 
-class NodeServiceServicer(object):
+class NodeServiceServicer:
     """Reports the status of one node. The gateway and every bank serve it.
     """
 
@@ -87,7 +87,7 @@ def add_NodeServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class NodeService(object):
+class NodeService:
     """Reports the status of one node. The gateway and every bank serve it.
     """
 
@@ -146,7 +146,7 @@ class NodeService(object):
             _registered_method=True)
 
 
-class OperatorServiceStub(object):
+class OperatorServiceStub:
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """
@@ -229,7 +229,7 @@ class OperatorServiceStub(object):
                 _registered_method=True)
 
 
-class OperatorServiceServicer(object):
+class OperatorServiceServicer:
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """
@@ -475,7 +475,7 @@ def add_OperatorServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class OperatorService(object):
+class OperatorService:
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """

@@ -10,479 +10,88 @@ A transaction is **in doubt** at a bank if the bank has voted to commit it but h
 gateway's decision. The bank holds the money until the decision arrives.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.operator_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import operator_pb2 as _operator_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_NodeServiceGetStatusType = typing_extensions.TypeVar(
-    '_NodeServiceGetStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetStatusRequest,
-        interbank.v1.operator_pb2.GetStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetStatusRequest,
-        interbank.v1.operator_pb2.GetStatusResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetStatusRequest,
-        interbank.v1.operator_pb2.GetStatusResponse,
-    ],
-)
 
-_NodeServiceGetOwnStatusType = typing_extensions.TypeVar(
-    '_NodeServiceGetOwnStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetOwnStatusRequest,
-        interbank.v1.operator_pb2.GetOwnStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetOwnStatusRequest,
-        interbank.v1.operator_pb2.GetOwnStatusResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetOwnStatusRequest,
-        interbank.v1.operator_pb2.GetOwnStatusResponse,
-    ],
-)
-
-class NodeServiceStub(typing.Generic[_NodeServiceGetStatusType, _NodeServiceGetOwnStatusType]):
+class NodeServiceStub:
     """Reports the status of one node. The gateway and every bank serve it."""
 
-    @typing.overload
-    def __init__(self: NodeServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetStatusRequest,
-            interbank.v1.operator_pb2.GetStatusResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetOwnStatusRequest,
-            interbank.v1.operator_pb2.GetOwnStatusResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: NodeServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetStatusRequest,
-            interbank.v1.operator_pb2.GetStatusResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetOwnStatusRequest,
-            interbank.v1.operator_pb2.GetOwnStatusResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetStatus: _NodeServiceGetStatusType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> NodeServiceAsyncStub: ...
+    GetStatus: _grpc.UnaryUnaryMultiCallable[_operator_pb2.GetStatusRequest, _operator_pb2.GetStatusResponse]
     """Reports whether the node is ready, and returns a summary of its state."""
-
-    GetOwnStatus: _NodeServiceGetOwnStatusType
+    GetOwnStatus: _grpc.UnaryUnaryMultiCallable[_operator_pb2.GetOwnStatusRequest, _operator_pb2.GetOwnStatusResponse]
     """Returns the same status as `GetStatus` to the bank that runs this node. The gateway, and the node of any other
     bank, fail the call with `PERMISSION_DENIED`.
     """
 
-NodeServiceAsyncStub: typing_extensions.TypeAlias = NodeServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetStatusRequest,
-        interbank.v1.operator_pb2.GetStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetOwnStatusRequest,
-        interbank.v1.operator_pb2.GetOwnStatusResponse,
-    ],
-]
-
-class NodeServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class NodeServiceAsyncStub(NodeServiceStub):
     """Reports the status of one node. The gateway and every bank serve it."""
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetStatus: _aio.UnaryUnaryMultiCallable[_operator_pb2.GetStatusRequest, _operator_pb2.GetStatusResponse]  # type: ignore[assignment]
+    """Reports whether the node is ready, and returns a summary of its state."""
+    GetOwnStatus: _aio.UnaryUnaryMultiCallable[_operator_pb2.GetOwnStatusRequest, _operator_pb2.GetOwnStatusResponse]  # type: ignore[assignment]
+    """Returns the same status as `GetStatus` to the bank that runs this node. The gateway, and the node of any other
+    bank, fail the call with `PERMISSION_DENIED`.
+    """
+
+class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Reports the status of one node. The gateway and every bank serve it."""
+
+    @_abc_1.abstractmethod
     def GetStatus(
         self,
-        request: interbank.v1.operator_pb2.GetStatusRequest,
+        request: _operator_pb2.GetStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.GetStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetStatusResponse]]:
+    ) -> _typing.Union[_operator_pb2.GetStatusResponse, _abc.Awaitable[_operator_pb2.GetStatusResponse]]:
         """Reports whether the node is ready, and returns a summary of its state."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetOwnStatus(
         self,
-        request: interbank.v1.operator_pb2.GetOwnStatusRequest,
+        request: _operator_pb2.GetOwnStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.GetOwnStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetOwnStatusResponse]]:
+    ) -> _typing.Union[_operator_pb2.GetOwnStatusResponse, _abc.Awaitable[_operator_pb2.GetOwnStatusResponse]]:
         """Returns the same status as `GetStatus` to the bank that runs this node. The gateway, and the node of any other
         bank, fail the call with `PERMISSION_DENIED`.
         """
 
-def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
-_OperatorServiceTracePaymentType = typing_extensions.TypeVar(
-    '_OperatorServiceTracePaymentType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.TracePaymentRequest,
-        interbank.v1.operator_pb2.TracePaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.TracePaymentRequest,
-        interbank.v1.operator_pb2.TracePaymentResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.TracePaymentRequest,
-        interbank.v1.operator_pb2.TracePaymentResponse,
-    ],
-)
-
-_OperatorServiceSearchPaymentsType = typing_extensions.TypeVar(
-    '_OperatorServiceSearchPaymentsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchPaymentsRequest,
-        interbank.v1.operator_pb2.SearchPaymentsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchPaymentsRequest,
-        interbank.v1.operator_pb2.SearchPaymentsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchPaymentsRequest,
-        interbank.v1.operator_pb2.SearchPaymentsResponse,
-    ],
-)
-
-_OperatorServiceGetFiguresType = typing_extensions.TypeVar(
-    '_OperatorServiceGetFiguresType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetFiguresRequest,
-        interbank.v1.operator_pb2.GetFiguresResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetFiguresRequest,
-        interbank.v1.operator_pb2.GetFiguresResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetFiguresRequest,
-        interbank.v1.operator_pb2.GetFiguresResponse,
-    ],
-)
-
-_OperatorServiceCreateSnapshotType = typing_extensions.TypeVar(
-    '_OperatorServiceCreateSnapshotType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CreateSnapshotRequest,
-        interbank.v1.operator_pb2.CreateSnapshotResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CreateSnapshotRequest,
-        interbank.v1.operator_pb2.CreateSnapshotResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CreateSnapshotRequest,
-        interbank.v1.operator_pb2.CreateSnapshotResponse,
-    ],
-)
-
-_OperatorServiceGetInDoubtStatusType = typing_extensions.TypeVar(
-    '_OperatorServiceGetInDoubtStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
-        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
-        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
-        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
-    ],
-)
-
-_OperatorServiceResolveInDoubtType = typing_extensions.TypeVar(
-    '_OperatorServiceResolveInDoubtType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ResolveInDoubtRequest,
-        interbank.v1.operator_pb2.ResolveInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ResolveInDoubtRequest,
-        interbank.v1.operator_pb2.ResolveInDoubtResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ResolveInDoubtRequest,
-        interbank.v1.operator_pb2.ResolveInDoubtResponse,
-    ],
-)
-
-_OperatorServiceReadmitBankType = typing_extensions.TypeVar(
-    '_OperatorServiceReadmitBankType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ReadmitBankRequest,
-        interbank.v1.operator_pb2.ReadmitBankResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ReadmitBankRequest,
-        interbank.v1.operator_pb2.ReadmitBankResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ReadmitBankRequest,
-        interbank.v1.operator_pb2.ReadmitBankResponse,
-    ],
-)
-
-_OperatorServiceCollectInDoubtType = typing_extensions.TypeVar(
-    '_OperatorServiceCollectInDoubtType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectInDoubtRequest,
-        interbank.v1.operator_pb2.CollectInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectInDoubtRequest,
-        interbank.v1.operator_pb2.CollectInDoubtResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectInDoubtRequest,
-        interbank.v1.operator_pb2.CollectInDoubtResponse,
-    ],
-)
-
-_OperatorServiceRetryInDoubtType = typing_extensions.TypeVar(
-    '_OperatorServiceRetryInDoubtType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RetryInDoubtRequest,
-        interbank.v1.operator_pb2.RetryInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RetryInDoubtRequest,
-        interbank.v1.operator_pb2.RetryInDoubtResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RetryInDoubtRequest,
-        interbank.v1.operator_pb2.RetryInDoubtResponse,
-    ],
-)
-
-_OperatorServiceSearchAuditLogType = typing_extensions.TypeVar(
-    '_OperatorServiceSearchAuditLogType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchAuditLogRequest,
-        interbank.v1.operator_pb2.SearchAuditLogResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchAuditLogRequest,
-        interbank.v1.operator_pb2.SearchAuditLogResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchAuditLogRequest,
-        interbank.v1.operator_pb2.SearchAuditLogResponse,
-    ],
-)
-
-_OperatorServiceCollectTotalsType = typing_extensions.TypeVar(
-    '_OperatorServiceCollectTotalsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectTotalsRequest,
-        interbank.v1.operator_pb2.CollectTotalsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectTotalsRequest,
-        interbank.v1.operator_pb2.CollectTotalsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectTotalsRequest,
-        interbank.v1.operator_pb2.CollectTotalsResponse,
-    ],
-)
-
-_OperatorServiceRecordBackupType = typing_extensions.TypeVar(
-    '_OperatorServiceRecordBackupType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RecordBackupRequest,
-        interbank.v1.operator_pb2.RecordBackupResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RecordBackupRequest,
-        interbank.v1.operator_pb2.RecordBackupResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RecordBackupRequest,
-        interbank.v1.operator_pb2.RecordBackupResponse,
-    ],
-)
-
-_OperatorServiceAuthorizeOverviewType = typing_extensions.TypeVar(
-    '_OperatorServiceAuthorizeOverviewType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeOverviewRequest,
-        interbank.v1.operator_pb2.AuthorizeOverviewResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeOverviewRequest,
-        interbank.v1.operator_pb2.AuthorizeOverviewResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeOverviewRequest,
-        interbank.v1.operator_pb2.AuthorizeOverviewResponse,
-    ],
-)
-
-_OperatorServiceAuthorizeChaosType = typing_extensions.TypeVar(
-    '_OperatorServiceAuthorizeChaosType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeChaosRequest,
-        interbank.v1.operator_pb2.AuthorizeChaosResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeChaosRequest,
-        interbank.v1.operator_pb2.AuthorizeChaosResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeChaosRequest,
-        interbank.v1.operator_pb2.AuthorizeChaosResponse,
-    ],
-)
-
-class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _OperatorServiceSearchPaymentsType, _OperatorServiceGetFiguresType, _OperatorServiceCreateSnapshotType, _OperatorServiceGetInDoubtStatusType, _OperatorServiceResolveInDoubtType, _OperatorServiceReadmitBankType, _OperatorServiceCollectInDoubtType, _OperatorServiceRetryInDoubtType, _OperatorServiceSearchAuditLogType, _OperatorServiceCollectTotalsType, _OperatorServiceRecordBackupType, _OperatorServiceAuthorizeOverviewType, _OperatorServiceAuthorizeChaosType]):
+class OperatorServiceStub:
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """
 
-    @typing.overload
-    def __init__(self: OperatorServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.TracePaymentRequest,
-            interbank.v1.operator_pb2.TracePaymentResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.SearchPaymentsRequest,
-            interbank.v1.operator_pb2.SearchPaymentsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetFiguresRequest,
-            interbank.v1.operator_pb2.GetFiguresResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.CreateSnapshotRequest,
-            interbank.v1.operator_pb2.CreateSnapshotResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetInDoubtStatusRequest,
-            interbank.v1.operator_pb2.GetInDoubtStatusResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.ResolveInDoubtRequest,
-            interbank.v1.operator_pb2.ResolveInDoubtResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.ReadmitBankRequest,
-            interbank.v1.operator_pb2.ReadmitBankResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.CollectInDoubtRequest,
-            interbank.v1.operator_pb2.CollectInDoubtResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.RetryInDoubtRequest,
-            interbank.v1.operator_pb2.RetryInDoubtResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.SearchAuditLogRequest,
-            interbank.v1.operator_pb2.SearchAuditLogResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.CollectTotalsRequest,
-            interbank.v1.operator_pb2.CollectTotalsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.RecordBackupRequest,
-            interbank.v1.operator_pb2.RecordBackupResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.AuthorizeOverviewRequest,
-            interbank.v1.operator_pb2.AuthorizeOverviewResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.AuthorizeChaosRequest,
-            interbank.v1.operator_pb2.AuthorizeChaosResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: OperatorServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.TracePaymentRequest,
-            interbank.v1.operator_pb2.TracePaymentResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.SearchPaymentsRequest,
-            interbank.v1.operator_pb2.SearchPaymentsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetFiguresRequest,
-            interbank.v1.operator_pb2.GetFiguresResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.CreateSnapshotRequest,
-            interbank.v1.operator_pb2.CreateSnapshotResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.GetInDoubtStatusRequest,
-            interbank.v1.operator_pb2.GetInDoubtStatusResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.ResolveInDoubtRequest,
-            interbank.v1.operator_pb2.ResolveInDoubtResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.ReadmitBankRequest,
-            interbank.v1.operator_pb2.ReadmitBankResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.CollectInDoubtRequest,
-            interbank.v1.operator_pb2.CollectInDoubtResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.RetryInDoubtRequest,
-            interbank.v1.operator_pb2.RetryInDoubtResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.SearchAuditLogRequest,
-            interbank.v1.operator_pb2.SearchAuditLogResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.CollectTotalsRequest,
-            interbank.v1.operator_pb2.CollectTotalsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.RecordBackupRequest,
-            interbank.v1.operator_pb2.RecordBackupResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.AuthorizeOverviewRequest,
-            interbank.v1.operator_pb2.AuthorizeOverviewResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.operator_pb2.AuthorizeChaosRequest,
-            interbank.v1.operator_pb2.AuthorizeChaosResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    TracePayment: _OperatorServiceTracePaymentType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> OperatorServiceAsyncStub: ...
+    TracePayment: _grpc.UnaryUnaryMultiCallable[_operator_pb2.TracePaymentRequest, _operator_pb2.TracePaymentResponse]
     """Returns everything that the gateway and the banks have recorded about a transaction. A customer can trace only
     transactions in their own history, and does not see operators' notes or the banks' internal accounts.
 
@@ -492,8 +101,7 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `INVALID_ARGUMENT`: the ID is malformed.
     - `UNAVAILABLE`: a customer's transaction was not found, but the gateway's records may be incomplete.
     """
-
-    SearchPayments: _OperatorServiceSearchPaymentsType
+    SearchPayments: _grpc.UnaryUnaryMultiCallable[_operator_pb2.SearchPaymentsRequest, _operator_pb2.SearchPaymentsResponse]
     """Returns a page of the committed and declined transactions that meet all the given conditions, newest first.
 
     Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
@@ -505,15 +113,13 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `INVALID_ARGUMENT`: a condition is malformed.
     - `NOT_FOUND`: the specified settlement window does not exist.
     """
-
-    GetFigures: _OperatorServiceGetFiguresType
+    GetFigures: _grpc.UnaryUnaryMultiCallable[_operator_pb2.GetFiguresRequest, _operator_pb2.GetFiguresResponse]
     """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
 
     After a start or a failover, the gateway counts these days again, for under a second in each call. It omits
     the figures that it has not finished counting, so repeat the call until `days` has 30 items.
     """
-
-    CreateSnapshot: _OperatorServiceCreateSnapshotType
+    CreateSnapshot: _grpc.UnaryUnaryMultiCallable[_operator_pb2.CreateSnapshotRequest, _operator_pb2.CreateSnapshotResponse]
     """Creates a consistent snapshot of the cluster, in which every bank has applied exactly the same decisions.
     Payments are not delayed while the snapshot is taken.
 
@@ -522,13 +128,11 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `UNAVAILABLE`: a bank is unavailable, and `allow_absent` is not set.
     - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
     """
-
-    GetInDoubtStatus: _OperatorServiceGetInDoubtStatusType
+    GetInDoubtStatus: _grpc.UnaryUnaryMultiCallable[_operator_pb2.GetInDoubtStatusRequest, _operator_pb2.GetInDoubtStatusResponse]
     """Explains how the gateway would answer if a bank asked for the decisions on the given transactions. The call
     fails with `INVALID_ARGUMENT` if a transaction key is malformed.
     """
-
-    ResolveInDoubt: _OperatorServiceResolveInDoubtType
+    ResolveInDoubt: _grpc.UnaryUnaryMultiCallable[_operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse]
     """Manually commits or aborts an in-doubt transaction that the gateway cannot decide, because the gateway has
     lost its record or does not know its epoch. This is known as a heuristic decision, and becomes the
     transaction's final outcome. Repeating the call with the same decision, actor and reason succeeds and changes
@@ -541,8 +145,7 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `NOT_FOUND`: the bank does not exist, or the transaction is not in doubt there.
     - `UNAVAILABLE`: one of the transaction's banks is unavailable.
     """
-
-    ReadmitBank: _OperatorServiceReadmitBankType
+    ReadmitBank: _grpc.UnaryUnaryMultiCallable[_operator_pb2.ReadmitBankRequest, _operator_pb2.ReadmitBankResponse]
     """Accepts the rebuilt ledger of a bank that the gateway refuses, after comparing its totals and holds with the
     gateway's records. The gateway records the recovery and the bank's new chain head, and responds once the bank
     is connected. If the gateway does not refuse the bank, the call succeeds and changes nothing.
@@ -554,11 +157,9 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `NOT_FOUND`: the bank does not exist.
     - `UNAVAILABLE`: the bank does not respond, or its last transactions are still in flight.
     """
-
-    CollectInDoubt: _OperatorServiceCollectInDoubtType
+    CollectInDoubt: _grpc.UnaryUnaryMultiCallable[_operator_pb2.CollectInDoubtRequest, _operator_pb2.CollectInDoubtResponse]
     """Lists the in-doubt transactions of all banks, oldest first, together with the gateway's status for each one."""
-
-    RetryInDoubt: _OperatorServiceRetryInDoubtType
+    RetryInDoubt: _grpc.UnaryUnaryMultiCallable[_operator_pb2.RetryInDoubtRequest, _operator_pb2.RetryInDoubtResponse]
     """Makes a bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call is
     safe to repeat.
 
@@ -567,8 +168,7 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     - `NOT_FOUND`: the bank does not exist.
     - `UNAVAILABLE`: the bank is unavailable.
     """
-
-    SearchAuditLog: _OperatorServiceSearchAuditLogType
+    SearchAuditLog: _grpc.UnaryUnaryMultiCallable[_operator_pb2.SearchAuditLogRequest, _operator_pb2.SearchAuditLogResponse]
     """Returns a page of records from the gateway's audit log, newest first. Each replica keeps its own log. The
     replica that receives the call searches its own log, after the leader has authorized the call.
 
@@ -576,98 +176,145 @@ class OperatorServiceStub(typing.Generic[_OperatorServiceTracePaymentType, _Oper
     short. The call returns an empty page with a `next_page_token` only if it has searched for half of its
     deadline, or for 30 seconds.
     """
-
-    CollectTotals: _OperatorServiceCollectTotalsType
+    CollectTotals: _grpc.UnaryUnaryMultiCallable[_operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse]
     """Returns the account totals of every bank, with which the caller can check that no money was created or lost."""
-
-    RecordBackup: _OperatorServiceRecordBackupType
+    RecordBackup: _grpc.UnaryUnaryMultiCallable[_operator_pb2.RecordBackupRequest, _operator_pb2.RecordBackupResponse]
     """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
     monitoring. If the request has a `timeline`, every replica then deletes the segments of its commit log that
     the kept backups do not need. The call fails with `FAILED_PRECONDITION` if the gateway is on another timeline,
     or has not reached `oldest_entry` or `oldest_timeline`.
     """
-
-    AuthorizeOverview: _OperatorServiceAuthorizeOverviewType
+    AuthorizeOverview: _grpc.UnaryUnaryMultiCallable[_operator_pb2.AuthorizeOverviewRequest, _operator_pb2.AuthorizeOverviewResponse]
     """Checks that the calling user may see the status of the nodes, and has no other effect. The console needs this
     check because it collects the status once and shows it to all viewers. The call fails with `PERMISSION_DENIED`
     unless the user is an operator or an auditor.
     """
-
-    AuthorizeChaos: _OperatorServiceAuthorizeChaosType
+    AuthorizeChaos: _grpc.UnaryUnaryMultiCallable[_operator_pb2.AuthorizeChaosRequest, _operator_pb2.AuthorizeChaosResponse]
     """Checks that the calling user may inject faults into a demo cluster. If the call succeeds, the console asks the
     supervisor to inject the fault. The call fails with `PERMISSION_DENIED` unless the user is an operator.
     """
 
-OperatorServiceAsyncStub: typing_extensions.TypeAlias = OperatorServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.TracePaymentRequest,
-        interbank.v1.operator_pb2.TracePaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchPaymentsRequest,
-        interbank.v1.operator_pb2.SearchPaymentsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetFiguresRequest,
-        interbank.v1.operator_pb2.GetFiguresResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CreateSnapshotRequest,
-        interbank.v1.operator_pb2.CreateSnapshotResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.GetInDoubtStatusRequest,
-        interbank.v1.operator_pb2.GetInDoubtStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ResolveInDoubtRequest,
-        interbank.v1.operator_pb2.ResolveInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.ReadmitBankRequest,
-        interbank.v1.operator_pb2.ReadmitBankResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectInDoubtRequest,
-        interbank.v1.operator_pb2.CollectInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RetryInDoubtRequest,
-        interbank.v1.operator_pb2.RetryInDoubtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.SearchAuditLogRequest,
-        interbank.v1.operator_pb2.SearchAuditLogResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.CollectTotalsRequest,
-        interbank.v1.operator_pb2.CollectTotalsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.RecordBackupRequest,
-        interbank.v1.operator_pb2.RecordBackupResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeOverviewRequest,
-        interbank.v1.operator_pb2.AuthorizeOverviewResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.operator_pb2.AuthorizeChaosRequest,
-        interbank.v1.operator_pb2.AuthorizeChaosResponse,
-    ],
-]
-
-class OperatorServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class OperatorServiceAsyncStub(OperatorServiceStub):
     """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
     it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    TracePayment: _aio.UnaryUnaryMultiCallable[_operator_pb2.TracePaymentRequest, _operator_pb2.TracePaymentResponse]  # type: ignore[assignment]
+    """Returns everything that the gateway and the banks have recorded about a transaction. A customer can trace only
+    transactions in their own history, and does not see operators' notes or the banks' internal accounts.
+
+    Errors:
+
+    - `NOT_FOUND`: there is no such transaction, or the customer may not see it.
+    - `INVALID_ARGUMENT`: the ID is malformed.
+    - `UNAVAILABLE`: a customer's transaction was not found, but the gateway's records may be incomplete.
+    """
+    SearchPayments: _aio.UnaryUnaryMultiCallable[_operator_pb2.SearchPaymentsRequest, _operator_pb2.SearchPaymentsResponse]  # type: ignore[assignment]
+    """Returns a page of the committed and declined transactions that meet all the given conditions, newest first.
+
+    Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
+    `end_to_end_id`, each call reads only a limited part of the search index. A page can then be short or empty
+    even though older transactions match. The same applies to any search by `short_reference`.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a condition is malformed.
+    - `NOT_FOUND`: the specified settlement window does not exist.
+    """
+    GetFigures: _aio.UnaryUnaryMultiCallable[_operator_pb2.GetFiguresRequest, _operator_pb2.GetFiguresResponse]  # type: ignore[assignment]
+    """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
+
+    After a start or a failover, the gateway counts these days again, for under a second in each call. It omits
+    the figures that it has not finished counting, so repeat the call until `days` has 30 items.
+    """
+    CreateSnapshot: _aio.UnaryUnaryMultiCallable[_operator_pb2.CreateSnapshotRequest, _operator_pb2.CreateSnapshotResponse]  # type: ignore[assignment]
+    """Creates a consistent snapshot of the cluster, in which every bank has applied exactly the same decisions.
+    Payments are not delayed while the snapshot is taken.
+
+    Errors:
+
+    - `UNAVAILABLE`: a bank is unavailable, and `allow_absent` is not set.
+    - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
+    """
+    GetInDoubtStatus: _aio.UnaryUnaryMultiCallable[_operator_pb2.GetInDoubtStatusRequest, _operator_pb2.GetInDoubtStatusResponse]  # type: ignore[assignment]
+    """Explains how the gateway would answer if a bank asked for the decisions on the given transactions. The call
+    fails with `INVALID_ARGUMENT` if a transaction key is malformed.
+    """
+    ResolveInDoubt: _aio.UnaryUnaryMultiCallable[_operator_pb2.ResolveInDoubtRequest, _operator_pb2.ResolveInDoubtResponse]  # type: ignore[assignment]
+    """Manually commits or aborts an in-doubt transaction that the gateway cannot decide, because the gateway has
+    lost its record or does not know its epoch. This is known as a heuristic decision, and becomes the
+    transaction's final outcome. Repeating the call with the same decision, actor and reason succeeds and changes
+    nothing.
+
+    Errors:
+
+    - `FAILED_PRECONDITION`: the transaction already has an outcome or is still in flight, the decision
+      contradicts a bank's records, or the change is waiting for a second operator (see `ProposalService`).
+    - `NOT_FOUND`: the bank does not exist, or the transaction is not in doubt there.
+    - `UNAVAILABLE`: one of the transaction's banks is unavailable.
+    """
+    ReadmitBank: _aio.UnaryUnaryMultiCallable[_operator_pb2.ReadmitBankRequest, _operator_pb2.ReadmitBankResponse]  # type: ignore[assignment]
+    """Accepts the rebuilt ledger of a bank that the gateway refuses, after comparing its totals and holds with the
+    gateway's records. The gateway records the recovery and the bank's new chain head, and responds once the bank
+    is connected. If the gateway does not refuse the bank, the call succeeds and changes nothing.
+
+    Errors:
+
+    - `FAILED_PRECONDITION`: the ledger differs from the gateway's records. The message names the differences.
+    - `INVALID_ARGUMENT`: `actor` or `reason` is malformed.
+    - `NOT_FOUND`: the bank does not exist.
+    - `UNAVAILABLE`: the bank does not respond, or its last transactions are still in flight.
+    """
+    CollectInDoubt: _aio.UnaryUnaryMultiCallable[_operator_pb2.CollectInDoubtRequest, _operator_pb2.CollectInDoubtResponse]  # type: ignore[assignment]
+    """Lists the in-doubt transactions of all banks, oldest first, together with the gateway's status for each one."""
+    RetryInDoubt: _aio.UnaryUnaryMultiCallable[_operator_pb2.RetryInDoubtRequest, _operator_pb2.RetryInDoubtResponse]  # type: ignore[assignment]
+    """Makes a bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call is
+    safe to repeat.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank does not exist.
+    - `UNAVAILABLE`: the bank is unavailable.
+    """
+    SearchAuditLog: _aio.UnaryUnaryMultiCallable[_operator_pb2.SearchAuditLogRequest, _operator_pb2.SearchAuditLogResponse]  # type: ignore[assignment]
+    """Returns a page of records from the gateway's audit log, newest first. Each replica keeps its own log. The
+    replica that receives the call searches its own log, after the leader has authorized the call.
+
+    The log has no index, so the call scans it until it finds at least one matching record, and a page can be
+    short. The call returns an empty page with a `next_page_token` only if it has searched for half of its
+    deadline, or for 30 seconds.
+    """
+    CollectTotals: _aio.UnaryUnaryMultiCallable[_operator_pb2.CollectTotalsRequest, _operator_pb2.CollectTotalsResponse]  # type: ignore[assignment]
+    """Returns the account totals of every bank, with which the caller can check that no money was created or lost."""
+    RecordBackup: _aio.UnaryUnaryMultiCallable[_operator_pb2.RecordBackupRequest, _operator_pb2.RecordBackupResponse]  # type: ignore[assignment]
+    """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
+    monitoring. If the request has a `timeline`, every replica then deletes the segments of its commit log that
+    the kept backups do not need. The call fails with `FAILED_PRECONDITION` if the gateway is on another timeline,
+    or has not reached `oldest_entry` or `oldest_timeline`.
+    """
+    AuthorizeOverview: _aio.UnaryUnaryMultiCallable[_operator_pb2.AuthorizeOverviewRequest, _operator_pb2.AuthorizeOverviewResponse]  # type: ignore[assignment]
+    """Checks that the calling user may see the status of the nodes, and has no other effect. The console needs this
+    check because it collects the status once and shows it to all viewers. The call fails with `PERMISSION_DENIED`
+    unless the user is an operator or an auditor.
+    """
+    AuthorizeChaos: _aio.UnaryUnaryMultiCallable[_operator_pb2.AuthorizeChaosRequest, _operator_pb2.AuthorizeChaosResponse]  # type: ignore[assignment]
+    """Checks that the calling user may inject faults into a demo cluster. If the call succeeds, the console asks the
+    supervisor to inject the fault. The call fails with `PERMISSION_DENIED` unless the user is an operator.
+    """
+
+class OperatorServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators trace and search payments, take snapshots and resolve in-doubt transactions. The gateway serves
+    it.
+    """
+
+    @_abc_1.abstractmethod
     def TracePayment(
         self,
-        request: interbank.v1.operator_pb2.TracePaymentRequest,
+        request: _operator_pb2.TracePaymentRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.TracePaymentResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.TracePaymentResponse]]:
+    ) -> _typing.Union[_operator_pb2.TracePaymentResponse, _abc.Awaitable[_operator_pb2.TracePaymentResponse]]:
         """Returns everything that the gateway and the banks have recorded about a transaction. A customer can trace only
         transactions in their own history, and does not see operators' notes or the banks' internal accounts.
 
@@ -678,12 +325,12 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a customer's transaction was not found, but the gateway's records may be incomplete.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SearchPayments(
         self,
-        request: interbank.v1.operator_pb2.SearchPaymentsRequest,
+        request: _operator_pb2.SearchPaymentsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.SearchPaymentsResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.SearchPaymentsResponse]]:
+    ) -> _typing.Union[_operator_pb2.SearchPaymentsResponse, _abc.Awaitable[_operator_pb2.SearchPaymentsResponse]]:
         """Returns a page of the committed and declined transactions that meet all the given conditions, newest first.
 
         Normally, every page except the last is full. However, if `amount_minor` is combined with `user` or
@@ -696,24 +343,24 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         - `NOT_FOUND`: the specified settlement window does not exist.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetFigures(
         self,
-        request: interbank.v1.operator_pb2.GetFiguresRequest,
+        request: _operator_pb2.GetFiguresRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.GetFiguresResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetFiguresResponse]]:
+    ) -> _typing.Union[_operator_pb2.GetFiguresResponse, _abc.Awaitable[_operator_pb2.GetFiguresResponse]]:
         """Returns the sales and top-ups of the last 30 days, the number of members, and the money outstanding.
 
         After a start or a failover, the gateway counts these days again, for under a second in each call. It omits
         the figures that it has not finished counting, so repeat the call until `days` has 30 items.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CreateSnapshot(
         self,
-        request: interbank.v1.operator_pb2.CreateSnapshotRequest,
+        request: _operator_pb2.CreateSnapshotRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.CreateSnapshotResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CreateSnapshotResponse]]:
+    ) -> _typing.Union[_operator_pb2.CreateSnapshotResponse, _abc.Awaitable[_operator_pb2.CreateSnapshotResponse]]:
         """Creates a consistent snapshot of the cluster, in which every bank has applied exactly the same decisions.
         Payments are not delayed while the snapshot is taken.
 
@@ -723,22 +370,22 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: `retain_state` is set, but the call does not use the operator's certificate.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetInDoubtStatus(
         self,
-        request: interbank.v1.operator_pb2.GetInDoubtStatusRequest,
+        request: _operator_pb2.GetInDoubtStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.GetInDoubtStatusResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.GetInDoubtStatusResponse]]:
+    ) -> _typing.Union[_operator_pb2.GetInDoubtStatusResponse, _abc.Awaitable[_operator_pb2.GetInDoubtStatusResponse]]:
         """Explains how the gateway would answer if a bank asked for the decisions on the given transactions. The call
         fails with `INVALID_ARGUMENT` if a transaction key is malformed.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResolveInDoubt(
         self,
-        request: interbank.v1.operator_pb2.ResolveInDoubtRequest,
+        request: _operator_pb2.ResolveInDoubtRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.ResolveInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.ResolveInDoubtResponse]]:
+    ) -> _typing.Union[_operator_pb2.ResolveInDoubtResponse, _abc.Awaitable[_operator_pb2.ResolveInDoubtResponse]]:
         """Manually commits or aborts an in-doubt transaction that the gateway cannot decide, because the gateway has
         lost its record or does not know its epoch. This is known as a heuristic decision, and becomes the
         transaction's final outcome. Repeating the call with the same decision, actor and reason succeeds and changes
@@ -752,12 +399,12 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: one of the transaction's banks is unavailable.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReadmitBank(
         self,
-        request: interbank.v1.operator_pb2.ReadmitBankRequest,
+        request: _operator_pb2.ReadmitBankRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.ReadmitBankResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.ReadmitBankResponse]]:
+    ) -> _typing.Union[_operator_pb2.ReadmitBankResponse, _abc.Awaitable[_operator_pb2.ReadmitBankResponse]]:
         """Accepts the rebuilt ledger of a bank that the gateway refuses, after comparing its totals and holds with the
         gateway's records. The gateway records the recovery and the bank's new chain head, and responds once the bank
         is connected. If the gateway does not refuse the bank, the call succeeds and changes nothing.
@@ -770,20 +417,20 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank does not respond, or its last transactions are still in flight.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CollectInDoubt(
         self,
-        request: interbank.v1.operator_pb2.CollectInDoubtRequest,
+        request: _operator_pb2.CollectInDoubtRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.CollectInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CollectInDoubtResponse]]:
+    ) -> _typing.Union[_operator_pb2.CollectInDoubtResponse, _abc.Awaitable[_operator_pb2.CollectInDoubtResponse]]:
         """Lists the in-doubt transactions of all banks, oldest first, together with the gateway's status for each one."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RetryInDoubt(
         self,
-        request: interbank.v1.operator_pb2.RetryInDoubtRequest,
+        request: _operator_pb2.RetryInDoubtRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.RetryInDoubtResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.RetryInDoubtResponse]]:
+    ) -> _typing.Union[_operator_pb2.RetryInDoubtResponse, _abc.Awaitable[_operator_pb2.RetryInDoubtResponse]]:
         """Makes a bank ask the gateway immediately for the decisions on all of its in-doubt transactions. The call is
         safe to repeat.
 
@@ -793,12 +440,12 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SearchAuditLog(
         self,
-        request: interbank.v1.operator_pb2.SearchAuditLogRequest,
+        request: _operator_pb2.SearchAuditLogRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.SearchAuditLogResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.SearchAuditLogResponse]]:
+    ) -> _typing.Union[_operator_pb2.SearchAuditLogResponse, _abc.Awaitable[_operator_pb2.SearchAuditLogResponse]]:
         """Returns a page of records from the gateway's audit log, newest first. Each replica keeps its own log. The
         replica that receives the call searches its own log, after the leader has authorized the call.
 
@@ -807,45 +454,45 @@ class OperatorServiceServicer(metaclass=abc.ABCMeta):
         deadline, or for 30 seconds.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CollectTotals(
         self,
-        request: interbank.v1.operator_pb2.CollectTotalsRequest,
+        request: _operator_pb2.CollectTotalsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.CollectTotalsResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.CollectTotalsResponse]]:
+    ) -> _typing.Union[_operator_pb2.CollectTotalsResponse, _abc.Awaitable[_operator_pb2.CollectTotalsResponse]]:
         """Returns the account totals of every bank, with which the caller can check that no money was created or lost."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RecordBackup(
         self,
-        request: interbank.v1.operator_pb2.RecordBackupRequest,
+        request: _operator_pb2.RecordBackupRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.RecordBackupResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.RecordBackupResponse]]:
+    ) -> _typing.Union[_operator_pb2.RecordBackupResponse, _abc.Awaitable[_operator_pb2.RecordBackupResponse]]:
         """Records that a backup has been completed. The gateway writes this to its audit log, and reports the time for
         monitoring. If the request has a `timeline`, every replica then deletes the segments of its commit log that
         the kept backups do not need. The call fails with `FAILED_PRECONDITION` if the gateway is on another timeline,
         or has not reached `oldest_entry` or `oldest_timeline`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AuthorizeOverview(
         self,
-        request: interbank.v1.operator_pb2.AuthorizeOverviewRequest,
+        request: _operator_pb2.AuthorizeOverviewRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.AuthorizeOverviewResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.AuthorizeOverviewResponse]]:
+    ) -> _typing.Union[_operator_pb2.AuthorizeOverviewResponse, _abc.Awaitable[_operator_pb2.AuthorizeOverviewResponse]]:
         """Checks that the calling user may see the status of the nodes, and has no other effect. The console needs this
         check because it collects the status once and shows it to all viewers. The call fails with `PERMISSION_DENIED`
         unless the user is an operator or an auditor.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AuthorizeChaos(
         self,
-        request: interbank.v1.operator_pb2.AuthorizeChaosRequest,
+        request: _operator_pb2.AuthorizeChaosRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.operator_pb2.AuthorizeChaosResponse, collections.abc.Awaitable[interbank.v1.operator_pb2.AuthorizeChaosResponse]]:
+    ) -> _typing.Union[_operator_pb2.AuthorizeChaosResponse, _abc.Awaitable[_operator_pb2.AuthorizeChaosResponse]]:
         """Checks that the calling user may inject faults into a demo cluster. If the call succeeds, the console asks the
         supervisor to inject the fault. The call fails with `PERMISSION_DENIED` unless the user is an operator.
         """
 
-def add_OperatorServiceServicer_to_server(servicer: OperatorServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_OperatorServiceServicer_to_server(servicer: OperatorServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

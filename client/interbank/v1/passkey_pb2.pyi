@@ -25,91 +25,98 @@ gateway has already received needs no confirmation, and returns the recorded out
 Options and credentials use the JSON formats in section 5.1 of WebAuthn Level 3.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.checkout_pb2
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import checkout_pb2 as _checkout_pb2
+from interbank.v1 import payment_pb2 as _payment_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class PasskeyChallenge(google.protobuf.message.Message):
+@_typing.final
+class PasskeyChallenge(_message.Message):
     """A challenge for a passkey to sign. It also appears in the error details of a call that must be confirmed with a
     passkey, in which case the call has changed nothing.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OPTIONS_FIELD_NUMBER: builtins.int
-    options: builtins.str
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    options: _builtins.str
     """The options to pass to the browser's WebAuthn API, as a `PublicKeyCredentialRequestOptionsJSON`."""
     def __init__(
         self,
         *,
-        options: builtins.str = ...,
+        options: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["options", b"options"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PasskeyChallenge: typing_extensions.TypeAlias = PasskeyChallenge
+Global___PasskeyChallenge: _TypeAlias = PasskeyChallenge  # noqa: Y015
 
-@typing.final
-class Passkey(google.protobuf.message.Message):
+@_typing.final
+class Passkey(_message.Message):
     """The description of a user's passkey."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    HOST_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the passkey, which begins with `pk_`. It is used in requests and in the audit log."""
-    name: builtins.str
+    name: _builtins.str
     """The name that the user gave the passkey."""
-    host: builtins.str
+    host: _builtins.str
     """The host name that the web console had when the passkey was added. Browsers offer the passkey only on that
     host.
     """
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the passkey was added."""
 
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        name: builtins.str = ...,
-        host: builtins.str = ...,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        host: _builtins.str = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "host", b"host", "id", b"id", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "host", b"host", "id", b"id", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Passkey: typing_extensions.TypeAlias = Passkey
+Global___Passkey: _TypeAlias = Passkey  # noqa: Y015
 
-@typing.final
-class BeginPasskeyLoginRequest(google.protobuf.message.Message):
+@_typing.final
+class BeginPasskeyLoginRequest(_message.Message):
     """The request message of `BeginPasskeyLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ORIGIN_FIELD_NUMBER: builtins.int
-    APPROVAL_FIELD_NUMBER: builtins.int
-    origin: builtins.str
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    APPROVAL_FIELD_NUMBER: _builtins.int
+    origin: _builtins.str
     """The origin of the web page that shows the passkey prompt, such as `https://pay.example.org`. Required."""
-    @property
-    def approval(self) -> interbank.v1.checkout_pb2.ApproveRequest:
+    @_builtins.property
+    def approval(self) -> _checkout_pb2.ApproveRequest:
         """A payment that the same signature confirms. Optional. The challenge covers its `link` and its `transfer`. The
         new session can then send the credential once, within a minute, to confirm that call of
         `CheckoutService.Approve` from any of the user's accounts. A mandate cannot be granted in this way.
@@ -119,22 +126,25 @@ class BeginPasskeyLoginRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        origin: builtins.str = ...,
-        approval: interbank.v1.checkout_pb2.ApproveRequest | None = ...,
+        origin: _builtins.str = ...,
+        approval: _checkout_pb2.ApproveRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["approval", b"approval"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval", b"approval", "origin", b"origin"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["approval", b"approval"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval", b"approval", "origin", b"origin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BeginPasskeyLoginRequest: typing_extensions.TypeAlias = BeginPasskeyLoginRequest
+Global___BeginPasskeyLoginRequest: _TypeAlias = BeginPasskeyLoginRequest  # noqa: Y015
 
-@typing.final
-class BeginPasskeyLoginResponse(google.protobuf.message.Message):
+@_typing.final
+class BeginPasskeyLoginResponse(_message.Message):
     """The response message of `BeginPasskeyLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHALLENGE_FIELD_NUMBER: builtins.int
-    @property
+    CHALLENGE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def challenge(self) -> Global___PasskeyChallenge:
         """The challenge to sign. It is not tied to a user, so any user's passkey can sign it."""
 
@@ -143,57 +153,63 @@ class BeginPasskeyLoginResponse(google.protobuf.message.Message):
         *,
         challenge: Global___PasskeyChallenge | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["challenge", b"challenge"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["challenge", b"challenge"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["challenge", b"challenge"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["challenge", b"challenge"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BeginPasskeyLoginResponse: typing_extensions.TypeAlias = BeginPasskeyLoginResponse
+Global___BeginPasskeyLoginResponse: _TypeAlias = BeginPasskeyLoginResponse  # noqa: Y015
 
-@typing.final
-class CompletePasskeyLoginRequest(google.protobuf.message.Message):
+@_typing.final
+class CompletePasskeyLoginRequest(_message.Message):
     """The request message of `CompletePasskeyLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREDENTIAL_FIELD_NUMBER: builtins.int
-    SCOPE_FIELD_NUMBER: builtins.int
-    APPROVAL_FIELD_NUMBER: builtins.int
-    credential: builtins.str
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    APPROVAL_FIELD_NUMBER: _builtins.int
+    credential: _builtins.str
     """The signed challenge from the browser, as a WebAuthn `AuthenticationResponseJSON`. Required."""
-    scope: interbank.v1.payment_pb2.SessionScope.ValueType
+    scope: _payment_pb2.SessionScope.ValueType
     """Restricts who may log in and what the new session may do. By default, any user may log in, and the session has
     all the permissions of the user's role.
     """
-    @property
-    def approval(self) -> interbank.v1.checkout_pb2.ApproveRequest:
+    @_builtins.property
+    def approval(self) -> _checkout_pb2.ApproveRequest:
         """The same value as in `BeginPasskeyLoginRequest.approval`."""
 
     def _unary_response(self) -> CompletePasskeyLoginResponse: ...
     def __init__(
         self,
         *,
-        credential: builtins.str = ...,
-        scope: interbank.v1.payment_pb2.SessionScope.ValueType = ...,
-        approval: interbank.v1.checkout_pb2.ApproveRequest | None = ...,
+        credential: _builtins.str = ...,
+        scope: _payment_pb2.SessionScope.ValueType = ...,
+        approval: _checkout_pb2.ApproveRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["approval", b"approval"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval", b"approval", "credential", b"credential", "scope", b"scope"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["approval", b"approval"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval", b"approval", "credential", b"credential", "scope", b"scope"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompletePasskeyLoginRequest: typing_extensions.TypeAlias = CompletePasskeyLoginRequest
+Global___CompletePasskeyLoginRequest: _TypeAlias = CompletePasskeyLoginRequest  # noqa: Y015
 
-@typing.final
-class CompletePasskeyLoginResponse(google.protobuf.message.Message):
+@_typing.final
+class CompletePasskeyLoginResponse(_message.Message):
     """The response message of `CompletePasskeyLogin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LOGIN_FIELD_NUMBER: builtins.int
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    @property
-    def login(self) -> interbank.v1.payment_pb2.LoginResponse:
+    LOGIN_FIELD_NUMBER: _builtins.int
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def login(self) -> _payment_pb2.LoginResponse:
         """The new session and its tokens."""
 
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The user's accounts in the gateway's registry, each written `user@BANK`. No bank is asked, so the list can
         include frozen and closed accounts. It is set only if the login also confirms an approval.
         """
@@ -201,61 +217,73 @@ class CompletePasskeyLoginResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        login: interbank.v1.payment_pb2.LoginResponse | None = ...,
-        accounts: collections.abc.Iterable[builtins.str] | None = ...,
+        login: _payment_pb2.LoginResponse | None = ...,
+        accounts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["login", b"login"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "login", b"login"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "login", b"login"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CompletePasskeyLoginResponse: typing_extensions.TypeAlias = CompletePasskeyLoginResponse
+Global___CompletePasskeyLoginResponse: _TypeAlias = CompletePasskeyLoginResponse  # noqa: Y015
 
-@typing.final
-class ListPasskeysRequest(google.protobuf.message.Message):
+@_typing.final
+class ListPasskeysRequest(_message.Message):
     """The request message of `ListPasskeys`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> ListPasskeysResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPasskeysRequest: typing_extensions.TypeAlias = ListPasskeysRequest
+Global___ListPasskeysRequest: _TypeAlias = ListPasskeysRequest  # noqa: Y015
 
-@typing.final
-class ListPasskeysResponse(google.protobuf.message.Message):
+@_typing.final
+class ListPasskeysResponse(_message.Message):
     """The response message of `ListPasskeys`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PASSKEYS_FIELD_NUMBER: builtins.int
-    @property
-    def passkeys(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Passkey]:
+    PASSKEYS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def passkeys(self) -> _containers.RepeatedCompositeFieldContainer[Global___Passkey]:
         """The caller's passkeys, oldest first."""
 
     def __init__(
         self,
         *,
-        passkeys: collections.abc.Iterable[Global___Passkey] | None = ...,
+        passkeys: _abc.Iterable[Global___Passkey] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["passkeys", b"passkeys"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["passkeys", b"passkeys"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPasskeysResponse: typing_extensions.TypeAlias = ListPasskeysResponse
+Global___ListPasskeysResponse: _TypeAlias = ListPasskeysResponse  # noqa: Y015
 
-@typing.final
-class BeginPasskeyRegistrationRequest(google.protobuf.message.Message):
+@_typing.final
+class BeginPasskeyRegistrationRequest(_message.Message):
     """The request message of `BeginPasskeyRegistration`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ORIGIN_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    origin: builtins.str
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    origin: _builtins.str
     """The origin of the web page that shows the passkey prompt, such as `https://pay.example.org`. Required."""
-    password: builtins.str
+    password: _builtins.str
     """The caller's password. It is required only for the caller's first passkey."""
-    name: builtins.str
+    name: _builtins.str
     """The name by which the user recognizes the passkey, such as `Phone`: 1 to 64 characters. Required. It is
     validated now, so that the browser does not create a passkey that `AddPasskey` would reject.
     """
@@ -263,71 +291,83 @@ class BeginPasskeyRegistrationRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        origin: builtins.str = ...,
-        password: builtins.str = ...,
-        name: builtins.str = ...,
+        origin: _builtins.str = ...,
+        password: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "origin", b"origin", "password", b"password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "origin", b"origin", "password", b"password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BeginPasskeyRegistrationRequest: typing_extensions.TypeAlias = BeginPasskeyRegistrationRequest
+Global___BeginPasskeyRegistrationRequest: _TypeAlias = BeginPasskeyRegistrationRequest  # noqa: Y015
 
-@typing.final
-class BeginPasskeyRegistrationResponse(google.protobuf.message.Message):
+@_typing.final
+class BeginPasskeyRegistrationResponse(_message.Message):
     """The response message of `BeginPasskeyRegistration`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OPTIONS_FIELD_NUMBER: builtins.int
-    options: builtins.str
+    OPTIONS_FIELD_NUMBER: _builtins.int
+    options: _builtins.str
     """The options to pass to the browser's WebAuthn API, as a `PublicKeyCredentialCreationOptionsJSON`. They contain
     a challenge that allows this session to add one passkey.
     """
     def __init__(
         self,
         *,
-        options: builtins.str = ...,
+        options: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["options", b"options"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["options", b"options"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___BeginPasskeyRegistrationResponse: typing_extensions.TypeAlias = BeginPasskeyRegistrationResponse
+Global___BeginPasskeyRegistrationResponse: _TypeAlias = BeginPasskeyRegistrationResponse  # noqa: Y015
 
-@typing.final
-class AddPasskeyRequest(google.protobuf.message.Message):
+@_typing.final
+class AddPasskeyRequest(_message.Message):
     """The request message of `AddPasskey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREDENTIAL_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    credential: builtins.str
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    credential: _builtins.str
     """The new passkey from the browser, as a WebAuthn `RegistrationResponseJSON`. Required."""
-    name: builtins.str
+    name: _builtins.str
     """The name by which the user recognizes the passkey, such as `Phone`: 1 to 64 characters. Required."""
     def _unary_response(self) -> AddPasskeyResponse: ...
     def __init__(
         self,
         *,
-        credential: builtins.str = ...,
-        name: builtins.str = ...,
+        credential: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["credential", b"credential", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AddPasskeyRequest: typing_extensions.TypeAlias = AddPasskeyRequest
+Global___AddPasskeyRequest: _TypeAlias = AddPasskeyRequest  # noqa: Y015
 
-@typing.final
-class AddPasskeyResponse(google.protobuf.message.Message):
+@_typing.final
+class AddPasskeyResponse(_message.Message):
     """The response message of `AddPasskey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PASSKEY_FIELD_NUMBER: builtins.int
-    LOGIN_FIELD_NUMBER: builtins.int
-    @property
+    PASSKEY_FIELD_NUMBER: _builtins.int
+    LOGIN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def passkey(self) -> Global___Passkey:
         """The passkey that was added."""
 
-    @property
-    def login(self) -> interbank.v1.payment_pb2.LoginResponse:
+    @_builtins.property
+    def login(self) -> _payment_pb2.LoginResponse:
         """A new session that replaces the calling session. It is set only for the user's first passkey, because adding
         that passkey revokes all existing sessions.
         """
@@ -336,75 +376,96 @@ class AddPasskeyResponse(google.protobuf.message.Message):
         self,
         *,
         passkey: Global___Passkey | None = ...,
-        login: interbank.v1.payment_pb2.LoginResponse | None = ...,
+        login: _payment_pb2.LoginResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["login", b"login", "passkey", b"passkey"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["login", b"login", "passkey", b"passkey"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "passkey", b"passkey"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["login", b"login", "passkey", b"passkey"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AddPasskeyResponse: typing_extensions.TypeAlias = AddPasskeyResponse
+Global___AddPasskeyResponse: _TypeAlias = AddPasskeyResponse  # noqa: Y015
 
-@typing.final
-class RenamePasskeyRequest(google.protobuf.message.Message):
+@_typing.final
+class RenamePasskeyRequest(_message.Message):
     """The request message of `RenamePasskey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the passkey to rename, which begins with `pk_`. Required."""
-    name: builtins.str
+    name: _builtins.str
     """The new name by which the user recognizes the passkey, such as `Phone`: 1 to 64 characters. Required."""
     def _unary_response(self) -> RenamePasskeyResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        name: builtins.str = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenamePasskeyRequest: typing_extensions.TypeAlias = RenamePasskeyRequest
+Global___RenamePasskeyRequest: _TypeAlias = RenamePasskeyRequest  # noqa: Y015
 
-@typing.final
-class RenamePasskeyResponse(google.protobuf.message.Message):
+@_typing.final
+class RenamePasskeyResponse(_message.Message):
     """The response message of `RenamePasskey`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RenamePasskeyResponse: typing_extensions.TypeAlias = RenamePasskeyResponse
+Global___RenamePasskeyResponse: _TypeAlias = RenamePasskeyResponse  # noqa: Y015
 
-@typing.final
-class RemovePasskeyRequest(google.protobuf.message.Message):
+@_typing.final
+class RemovePasskeyRequest(_message.Message):
     """The request message of `RemovePasskey`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the passkey to remove, which begins with `pk_`. Required."""
     def _unary_response(self) -> RemovePasskeyResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RemovePasskeyRequest: typing_extensions.TypeAlias = RemovePasskeyRequest
+Global___RemovePasskeyRequest: _TypeAlias = RemovePasskeyRequest  # noqa: Y015
 
-@typing.final
-class RemovePasskeyResponse(google.protobuf.message.Message):
+@_typing.final
+class RemovePasskeyResponse(_message.Message):
     """The response message of `RemovePasskey`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RemovePasskeyResponse: typing_extensions.TypeAlias = RemovePasskeyResponse
+Global___RemovePasskeyResponse: _TypeAlias = RemovePasskeyResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import passkey_pb2 as interbank_dot_v1_dot_passkey__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/passkey_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/passkey_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PasskeyServiceStub(object):
+class PasskeyServiceStub:
     """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
     relying party. The web console only relays messages between the gateway and the browser.
     """
@@ -73,7 +73,7 @@ class PasskeyServiceStub(object):
                 _registered_method=True)
 
 
-class PasskeyServiceServicer(object):
+class PasskeyServiceServicer:
     """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
     relying party. The web console only relays messages between the gateway and the browser.
     """
@@ -203,7 +203,7 @@ def add_PasskeyServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PasskeyService(object):
+class PasskeyService:
     """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
     relying party. The web console only relays messages between the gateway and the browser.
     """

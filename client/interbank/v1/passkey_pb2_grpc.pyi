@@ -25,215 +25,43 @@ gateway has already received needs no confirmation, and returns the recorded out
 Options and credentials use the JSON formats in section 5.1 of WebAuthn Level 3.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.passkey_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import passkey_pb2 as _passkey_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_PasskeyServiceBeginPasskeyLoginType = typing_extensions.TypeVar(
-    '_PasskeyServiceBeginPasskeyLoginType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyLoginResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyLoginResponse,
-    ],
-)
 
-_PasskeyServiceCompletePasskeyLoginType = typing_extensions.TypeVar(
-    '_PasskeyServiceCompletePasskeyLoginType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
-        interbank.v1.passkey_pb2.CompletePasskeyLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
-        interbank.v1.passkey_pb2.CompletePasskeyLoginResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
-        interbank.v1.passkey_pb2.CompletePasskeyLoginResponse,
-    ],
-)
-
-_PasskeyServiceListPasskeysType = typing_extensions.TypeVar(
-    '_PasskeyServiceListPasskeysType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.ListPasskeysRequest,
-        interbank.v1.passkey_pb2.ListPasskeysResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.ListPasskeysRequest,
-        interbank.v1.passkey_pb2.ListPasskeysResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.ListPasskeysRequest,
-        interbank.v1.passkey_pb2.ListPasskeysResponse,
-    ],
-)
-
-_PasskeyServiceBeginPasskeyRegistrationType = typing_extensions.TypeVar(
-    '_PasskeyServiceBeginPasskeyRegistrationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse,
-    ],
-)
-
-_PasskeyServiceAddPasskeyType = typing_extensions.TypeVar(
-    '_PasskeyServiceAddPasskeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.AddPasskeyRequest,
-        interbank.v1.passkey_pb2.AddPasskeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.AddPasskeyRequest,
-        interbank.v1.passkey_pb2.AddPasskeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.AddPasskeyRequest,
-        interbank.v1.passkey_pb2.AddPasskeyResponse,
-    ],
-)
-
-_PasskeyServiceRenamePasskeyType = typing_extensions.TypeVar(
-    '_PasskeyServiceRenamePasskeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RenamePasskeyRequest,
-        interbank.v1.passkey_pb2.RenamePasskeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RenamePasskeyRequest,
-        interbank.v1.passkey_pb2.RenamePasskeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RenamePasskeyRequest,
-        interbank.v1.passkey_pb2.RenamePasskeyResponse,
-    ],
-)
-
-_PasskeyServiceRemovePasskeyType = typing_extensions.TypeVar(
-    '_PasskeyServiceRemovePasskeyType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RemovePasskeyRequest,
-        interbank.v1.passkey_pb2.RemovePasskeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RemovePasskeyRequest,
-        interbank.v1.passkey_pb2.RemovePasskeyResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RemovePasskeyRequest,
-        interbank.v1.passkey_pb2.RemovePasskeyResponse,
-    ],
-)
-
-class PasskeyServiceStub(typing.Generic[_PasskeyServiceBeginPasskeyLoginType, _PasskeyServiceCompletePasskeyLoginType, _PasskeyServiceListPasskeysType, _PasskeyServiceBeginPasskeyRegistrationType, _PasskeyServiceAddPasskeyType, _PasskeyServiceRenamePasskeyType, _PasskeyServiceRemovePasskeyType]):
+class PasskeyServiceStub:
     """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
     relying party. The web console only relays messages between the gateway and the browser.
     """
 
-    @typing.overload
-    def __init__(self: PasskeyServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
-            interbank.v1.passkey_pb2.BeginPasskeyLoginResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
-            interbank.v1.passkey_pb2.CompletePasskeyLoginResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.ListPasskeysRequest,
-            interbank.v1.passkey_pb2.ListPasskeysResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
-            interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.AddPasskeyRequest,
-            interbank.v1.passkey_pb2.AddPasskeyResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.RenamePasskeyRequest,
-            interbank.v1.passkey_pb2.RenamePasskeyResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.RemovePasskeyRequest,
-            interbank.v1.passkey_pb2.RemovePasskeyResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: PasskeyServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
-            interbank.v1.passkey_pb2.BeginPasskeyLoginResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
-            interbank.v1.passkey_pb2.CompletePasskeyLoginResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.ListPasskeysRequest,
-            interbank.v1.passkey_pb2.ListPasskeysResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
-            interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.AddPasskeyRequest,
-            interbank.v1.passkey_pb2.AddPasskeyResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.RenamePasskeyRequest,
-            interbank.v1.passkey_pb2.RenamePasskeyResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.passkey_pb2.RemovePasskeyRequest,
-            interbank.v1.passkey_pb2.RemovePasskeyResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    BeginPasskeyLogin: _PasskeyServiceBeginPasskeyLoginType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PasskeyServiceAsyncStub: ...
+    BeginPasskeyLogin: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.BeginPasskeyLoginRequest, _passkey_pb2.BeginPasskeyLoginResponse]
     """Starts a passkey login, and returns a challenge for the browser to sign. The call fails with
     `FAILED_PRECONDITION` if passkeys cannot be used at the given origin.
     """
-
-    CompletePasskeyLogin: _PasskeyServiceCompletePasskeyLoginType
+    CompletePasskeyLogin: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.CompletePasskeyLoginRequest, _passkey_pb2.CompletePasskeyLoginResponse]
     """Verifies the signed challenge, and starts a session for the passkey's owner, like the one that
     `PaymentService.Login` creates.
 
@@ -242,11 +70,9 @@ class PasskeyServiceStub(typing.Generic[_PasskeyServiceBeginPasskeyLoginType, _P
     - `PERMISSION_DENIED`: the credential was not accepted.
     - `RESOURCE_EXHAUSTED`: there have been too many failed attempts.
     """
-
-    ListPasskeys: _PasskeyServiceListPasskeysType
+    ListPasskeys: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.ListPasskeysRequest, _passkey_pb2.ListPasskeysResponse]
     """Returns the caller's passkeys, oldest first."""
-
-    BeginPasskeyRegistration: _PasskeyServiceBeginPasskeyRegistrationType
+    BeginPasskeyRegistration: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.BeginPasskeyRegistrationRequest, _passkey_pb2.BeginPasskeyRegistrationResponse]
     """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
     passkey, the caller must send their password. To add another, the caller must confirm this call with an
     existing passkey. A user of an OpenID Connect provider receives the options for the first passkey from
@@ -258,8 +84,7 @@ class PasskeyServiceStub(typing.Generic[_PasskeyServiceBeginPasskeyLoginType, _P
     - `FAILED_PRECONDITION`: the caller needs a new login at their provider, already has 10 passkeys or
       must confirm the call, or passkeys cannot be used at the given origin.
     """
-
-    AddPasskey: _PasskeyServiceAddPasskeyType
+    AddPasskey: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.AddPasskeyRequest, _passkey_pb2.AddPasskeyResponse]
     """Stores the passkey that the browser has created. Adding the first passkey removes the user's password. As with
     a password change, this revokes all of the user's sessions and API keys, and suspends their webhook endpoints.
 
@@ -268,13 +93,11 @@ class PasskeyServiceStub(typing.Generic[_PasskeyServiceBeginPasskeyLoginType, _P
     - `PERMISSION_DENIED`: the credential was not accepted.
     - `FAILED_PRECONDITION`: the caller has already added this passkey, or already has 10 passkeys.
     """
-
-    RenamePasskey: _PasskeyServiceRenamePasskeyType
+    RenamePasskey: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.RenamePasskeyRequest, _passkey_pb2.RenamePasskeyResponse]
     """Changes the name of one of the caller's passkeys. The call fails with `NOT_FOUND` if the caller has no passkey
     with this ID.
     """
-
-    RemovePasskey: _PasskeyServiceRemovePasskeyType
+    RemovePasskey: _grpc.UnaryUnaryMultiCallable[_passkey_pb2.RemovePasskeyRequest, _passkey_pb2.RemovePasskeyResponse]
     """Removes one of the caller's passkeys, and revokes all of the caller's sessions. The caller must confirm the
     call with a passkey.
 
@@ -285,58 +108,85 @@ class PasskeyServiceStub(typing.Generic[_PasskeyServiceBeginPasskeyLoginType, _P
       can remove the last passkey, with `ChangeUserRequest.remove_passkeys`.
     """
 
-PasskeyServiceAsyncStub: typing_extensions.TypeAlias = PasskeyServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
-        interbank.v1.passkey_pb2.CompletePasskeyLoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.ListPasskeysRequest,
-        interbank.v1.passkey_pb2.ListPasskeysResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
-        interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.AddPasskeyRequest,
-        interbank.v1.passkey_pb2.AddPasskeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RenamePasskeyRequest,
-        interbank.v1.passkey_pb2.RenamePasskeyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.passkey_pb2.RemovePasskeyRequest,
-        interbank.v1.passkey_pb2.RemovePasskeyResponse,
-    ],
-]
-
-class PasskeyServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class PasskeyServiceAsyncStub(PasskeyServiceStub):
     """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
     relying party. The web console only relays messages between the gateway and the browser.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    BeginPasskeyLogin: _aio.UnaryUnaryMultiCallable[_passkey_pb2.BeginPasskeyLoginRequest, _passkey_pb2.BeginPasskeyLoginResponse]  # type: ignore[assignment]
+    """Starts a passkey login, and returns a challenge for the browser to sign. The call fails with
+    `FAILED_PRECONDITION` if passkeys cannot be used at the given origin.
+    """
+    CompletePasskeyLogin: _aio.UnaryUnaryMultiCallable[_passkey_pb2.CompletePasskeyLoginRequest, _passkey_pb2.CompletePasskeyLoginResponse]  # type: ignore[assignment]
+    """Verifies the signed challenge, and starts a session for the passkey's owner, like the one that
+    `PaymentService.Login` creates.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: the credential was not accepted.
+    - `RESOURCE_EXHAUSTED`: there have been too many failed attempts.
+    """
+    ListPasskeys: _aio.UnaryUnaryMultiCallable[_passkey_pb2.ListPasskeysRequest, _passkey_pb2.ListPasskeysResponse]  # type: ignore[assignment]
+    """Returns the caller's passkeys, oldest first."""
+    BeginPasskeyRegistration: _aio.UnaryUnaryMultiCallable[_passkey_pb2.BeginPasskeyRegistrationRequest, _passkey_pb2.BeginPasskeyRegistrationResponse]  # type: ignore[assignment]
+    """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
+    passkey, the caller must send their password. To add another, the caller must confirm this call with an
+    existing passkey. A user of an OpenID Connect provider receives the options for the first passkey from
+    `OidcService.CompleteLogin` instead.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: the password is missing or wrong.
+    - `FAILED_PRECONDITION`: the caller needs a new login at their provider, already has 10 passkeys or
+      must confirm the call, or passkeys cannot be used at the given origin.
+    """
+    AddPasskey: _aio.UnaryUnaryMultiCallable[_passkey_pb2.AddPasskeyRequest, _passkey_pb2.AddPasskeyResponse]  # type: ignore[assignment]
+    """Stores the passkey that the browser has created. Adding the first passkey removes the user's password. As with
+    a password change, this revokes all of the user's sessions and API keys, and suspends their webhook endpoints.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: the credential was not accepted.
+    - `FAILED_PRECONDITION`: the caller has already added this passkey, or already has 10 passkeys.
+    """
+    RenamePasskey: _aio.UnaryUnaryMultiCallable[_passkey_pb2.RenamePasskeyRequest, _passkey_pb2.RenamePasskeyResponse]  # type: ignore[assignment]
+    """Changes the name of one of the caller's passkeys. The call fails with `NOT_FOUND` if the caller has no passkey
+    with this ID.
+    """
+    RemovePasskey: _aio.UnaryUnaryMultiCallable[_passkey_pb2.RemovePasskeyRequest, _passkey_pb2.RemovePasskeyResponse]  # type: ignore[assignment]
+    """Removes one of the caller's passkeys, and revokes all of the caller's sessions. The caller must confirm the
+    call with a passkey.
+
+    Errors:
+
+    - `NOT_FOUND`: the caller has no passkey with this ID.
+    - `FAILED_PRECONDITION`: the call must be confirmed, or this is the caller's last passkey. Only an operator
+      can remove the last passkey, with `ChangeUserRequest.remove_passkeys`.
+    """
+
+class PasskeyServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets users log in with a passkey and manage their own passkeys. The gateway serves it, and is the WebAuthn
+    relying party. The web console only relays messages between the gateway and the browser.
+    """
+
+    @_abc_1.abstractmethod
     def BeginPasskeyLogin(
         self,
-        request: interbank.v1.passkey_pb2.BeginPasskeyLoginRequest,
+        request: _passkey_pb2.BeginPasskeyLoginRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.BeginPasskeyLoginResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.BeginPasskeyLoginResponse]]:
+    ) -> _typing.Union[_passkey_pb2.BeginPasskeyLoginResponse, _abc.Awaitable[_passkey_pb2.BeginPasskeyLoginResponse]]:
         """Starts a passkey login, and returns a challenge for the browser to sign. The call fails with
         `FAILED_PRECONDITION` if passkeys cannot be used at the given origin.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CompletePasskeyLogin(
         self,
-        request: interbank.v1.passkey_pb2.CompletePasskeyLoginRequest,
+        request: _passkey_pb2.CompletePasskeyLoginRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.CompletePasskeyLoginResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.CompletePasskeyLoginResponse]]:
+    ) -> _typing.Union[_passkey_pb2.CompletePasskeyLoginResponse, _abc.Awaitable[_passkey_pb2.CompletePasskeyLoginResponse]]:
         """Verifies the signed challenge, and starts a session for the passkey's owner, like the one that
         `PaymentService.Login` creates.
 
@@ -346,20 +196,20 @@ class PasskeyServiceServicer(metaclass=abc.ABCMeta):
         - `RESOURCE_EXHAUSTED`: there have been too many failed attempts.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListPasskeys(
         self,
-        request: interbank.v1.passkey_pb2.ListPasskeysRequest,
+        request: _passkey_pb2.ListPasskeysRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.ListPasskeysResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.ListPasskeysResponse]]:
+    ) -> _typing.Union[_passkey_pb2.ListPasskeysResponse, _abc.Awaitable[_passkey_pb2.ListPasskeysResponse]]:
         """Returns the caller's passkeys, oldest first."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def BeginPasskeyRegistration(
         self,
-        request: interbank.v1.passkey_pb2.BeginPasskeyRegistrationRequest,
+        request: _passkey_pb2.BeginPasskeyRegistrationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.BeginPasskeyRegistrationResponse]]:
+    ) -> _typing.Union[_passkey_pb2.BeginPasskeyRegistrationResponse, _abc.Awaitable[_passkey_pb2.BeginPasskeyRegistrationResponse]]:
         """Starts adding a passkey, and returns the options with which the browser creates it. To add their first
         passkey, the caller must send their password. To add another, the caller must confirm this call with an
         existing passkey. A user of an OpenID Connect provider receives the options for the first passkey from
@@ -372,12 +222,12 @@ class PasskeyServiceServicer(metaclass=abc.ABCMeta):
           must confirm the call, or passkeys cannot be used at the given origin.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AddPasskey(
         self,
-        request: interbank.v1.passkey_pb2.AddPasskeyRequest,
+        request: _passkey_pb2.AddPasskeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.AddPasskeyResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.AddPasskeyResponse]]:
+    ) -> _typing.Union[_passkey_pb2.AddPasskeyResponse, _abc.Awaitable[_passkey_pb2.AddPasskeyResponse]]:
         """Stores the passkey that the browser has created. Adding the first passkey removes the user's password. As with
         a password change, this revokes all of the user's sessions and API keys, and suspends their webhook endpoints.
 
@@ -387,22 +237,22 @@ class PasskeyServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the caller has already added this passkey, or already has 10 passkeys.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RenamePasskey(
         self,
-        request: interbank.v1.passkey_pb2.RenamePasskeyRequest,
+        request: _passkey_pb2.RenamePasskeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.RenamePasskeyResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.RenamePasskeyResponse]]:
+    ) -> _typing.Union[_passkey_pb2.RenamePasskeyResponse, _abc.Awaitable[_passkey_pb2.RenamePasskeyResponse]]:
         """Changes the name of one of the caller's passkeys. The call fails with `NOT_FOUND` if the caller has no passkey
         with this ID.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RemovePasskey(
         self,
-        request: interbank.v1.passkey_pb2.RemovePasskeyRequest,
+        request: _passkey_pb2.RemovePasskeyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.passkey_pb2.RemovePasskeyResponse, collections.abc.Awaitable[interbank.v1.passkey_pb2.RemovePasskeyResponse]]:
+    ) -> _typing.Union[_passkey_pb2.RemovePasskeyResponse, _abc.Awaitable[_passkey_pb2.RemovePasskeyResponse]]:
         """Removes one of the caller's passkeys, and revokes all of the caller's sessions. The caller must confirm the
         call with a passkey.
 
@@ -413,4 +263,4 @@ class PasskeyServiceServicer(metaclass=abc.ABCMeta):
           can remove the last passkey, with `ChangeUserRequest.remove_passkeys`.
         """
 
-def add_PasskeyServiceServicer_to_server(servicer: PasskeyServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PasskeyServiceServicer_to_server(servicer: PasskeyServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

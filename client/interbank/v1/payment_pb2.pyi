@@ -58,31 +58,31 @@ not moved any money yet.
 declined payment that never reached a bank. A retry of that payment is then processed as a new payment.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.access_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import access_pb2 as _access_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Outcome:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _OutcomeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     OUTCOME_UNSPECIFIED: _Outcome.ValueType  # 0
     OUTCOME_PENDING: _Outcome.ValueType  # 1
     """The transaction is still in flight. Poll again to learn its final outcome."""
@@ -109,14 +109,14 @@ OUTCOME_DECLINED: Outcome.ValueType  # 3
 """The transaction failed, and this outcome is final. No money has moved or will move. The accompanying
 `DeclineReason` explains why.
 """
-Global___Outcome: typing_extensions.TypeAlias = Outcome
+Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
 class _DeclineReason:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _DeclineReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_DeclineReason.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _DeclineReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DeclineReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     DECLINE_REASON_UNSPECIFIED: _DeclineReason.ValueType  # 0
     """The transaction was not declined."""
     DECLINE_REASON_INSUFFICIENT_FUNDS: _DeclineReason.ValueType  # 1
@@ -313,14 +313,14 @@ DECLINE_REASON_FLOAT_CANNOT_PAY_MERCHANT: DeclineReason.ValueType  # 42
 """The payer is a cashier, and the payee is a merchant who is not a cashier. A cashier's balance is a float, which
 she pays out only in exchange for cash.
 """
-Global___DeclineReason: typing_extensions.TypeAlias = DeclineReason
+Global___DeclineReason: _TypeAlias = DeclineReason  # noqa: Y015
 
 class _TransactionKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _TransactionKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_TransactionKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _TransactionKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_TransactionKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     TRANSACTION_KIND_UNSPECIFIED: _TransactionKind.ValueType  # 0
     TRANSACTION_KIND_PAYMENT: _TransactionKind.ValueType  # 1
     """Moves money from the payer to the payee."""
@@ -445,14 +445,14 @@ kind.
 """
 TRANSACTION_KIND_REVOCATION: TransactionKind.ValueType  # 20
 """Revokes a mandate at the gateway. No bank takes part, and `ListPayments` does not return this kind."""
-Global___TransactionKind: typing_extensions.TypeAlias = TransactionKind
+Global___TransactionKind: _TypeAlias = TransactionKind  # noqa: Y015
 
 class _AuthorizationState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AuthorizationStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AuthorizationState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _AuthorizationStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AuthorizationState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     AUTHORIZATION_STATE_UNSPECIFIED: _AuthorizationState.ValueType  # 0
     """The transaction is not a committed authorization, or the response does not report its state."""
     AUTHORIZATION_STATE_AUTHORIZED: _AuthorizationState.ValueType  # 1
@@ -481,14 +481,14 @@ AUTHORIZATION_STATE_VOIDED: AuthorizationState.ValueType  # 3
 """The payee or an operator voided the authorization, and the whole amount was released."""
 AUTHORIZATION_STATE_EXPIRED: AuthorizationState.ValueType  # 4
 """The authorization expired without being captured, and the whole amount was released."""
-Global___AuthorizationState: typing_extensions.TypeAlias = AuthorizationState
+Global___AuthorizationState: _TypeAlias = AuthorizationState  # noqa: Y015
 
 class _AccountStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AccountStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AccountStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _AccountStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AccountStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ACCOUNT_STATUS_UNSPECIFIED: _AccountStatus.ValueType  # 0
     ACCOUNT_STATUS_ACTIVE: _AccountStatus.ValueType  # 1
     """The account can send and receive money."""
@@ -511,14 +511,14 @@ voided, and still expire.
 """
 ACCOUNT_STATUS_CLOSED: AccountStatus.ValueType  # 3
 """The account is permanently closed, and can neither send nor receive money."""
-Global___AccountStatus: typing_extensions.TypeAlias = AccountStatus
+Global___AccountStatus: _TypeAlias = AccountStatus  # noqa: Y015
 
 class _Direction:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _DirectionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Direction.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _DirectionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Direction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     DIRECTION_UNSPECIFIED: _Direction.ValueType  # 0
     DIRECTION_OUTGOING: _Direction.ValueType  # 1
     """The user is the payer."""
@@ -537,14 +537,14 @@ DIRECTION_INCOMING: Direction.ValueType  # 2
 """The user is the payee."""
 DIRECTION_BETWEEN_OWN_ACCOUNTS: Direction.ValueType  # 3
 """The payer's account and the payee's account belong to the same user."""
-Global___Direction: typing_extensions.TypeAlias = Direction
+Global___Direction: _TypeAlias = Direction  # noqa: Y015
 
 class _SessionScope:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SessionScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SessionScope.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SessionScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SessionScope.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SESSION_SCOPE_UNSPECIFIED: _SessionScope.ValueType  # 0
     """Any user may log in, and the session has all the permissions of the user's role."""
     SESSION_SCOPE_CUSTOMER: _SessionScope.ValueType  # 1
@@ -567,14 +567,14 @@ SESSION_SCOPE_APPROVAL: SessionScope.ValueType  # 2
 """Only a customer may log in, and the session receives only an approval token (see
 `LoginResponse.approval_token`).
 """
-Global___SessionScope: typing_extensions.TypeAlias = SessionScope
+Global___SessionScope: _TypeAlias = SessionScope  # noqa: Y015
 
 class _PayeeKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayeeKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayeeKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayeeKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayeeKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYEE_KIND_UNSPECIFIED: _PayeeKind.ValueType  # 0
     PAYEE_KIND_PERSON: _PayeeKind.ValueType  # 1
     """The owner is a customer who is not a merchant."""
@@ -593,26 +593,26 @@ PAYEE_KIND_MERCHANT: PayeeKind.ValueType  # 2
 """The owner is a merchant that the operator has registered."""
 PAYEE_KIND_UNLISTED: PayeeKind.ValueType  # 3
 """The registry does not list the account. It is probably mistyped, and a payment to it is declined."""
-Global___PayeeKind: typing_extensions.TypeAlias = PayeeKind
+Global___PayeeKind: _TypeAlias = PayeeKind  # noqa: Y015
 
-@typing.final
-class LoginRequest(google.protobuf.message.Message):
+@_typing.final
+class LoginRequest(_message.Message):
     """The request message of `Login`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    NEW_PASSWORD_FIELD_NUMBER: builtins.int
-    SCOPE_FIELD_NUMBER: builtins.int
-    PAYMENT_LINK_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    NEW_PASSWORD_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    PAYMENT_LINK_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The user name. Required. It is masked in the logs, because people sometimes type their password here by
     mistake.
     """
-    password: builtins.str
+    password: _builtins.str
     """The user's current password. Required."""
-    new_password: builtins.str
+    new_password: _builtins.str
     """A new password that replaces the current one. Leave it empty to keep the password. If a call that sets this
     field receives no response, the change may or may not have happened, so try both passwords.
     """
@@ -620,7 +620,7 @@ class LoginRequest(google.protobuf.message.Message):
     """Restricts who may log in and what the new session may do. By default, any user may log in, and the session has
     all the permissions of the user's role.
     """
-    payment_link: builtins.str
+    payment_link: _builtins.str
     """The link of the payment request that the user is logging in to approve. Optional. At the web console, a
     password login counts as fresh authentication only for this payment request (see `ApproveRequest.password`).
     """
@@ -628,84 +628,91 @@ class LoginRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        password: builtins.str = ...,
-        new_password: builtins.str = ...,
+        user: _builtins.str = ...,
+        password: _builtins.str = ...,
+        new_password: _builtins.str = ...,
         scope: Global___SessionScope.ValueType = ...,
-        payment_link: builtins.str = ...,
+        payment_link: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["new_password", b"new_password", "password", b"password", "payment_link", b"payment_link", "scope", b"scope", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["new_password", b"new_password", "password", b"password", "payment_link", b"payment_link", "scope", b"scope", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LoginRequest: typing_extensions.TypeAlias = LoginRequest
+Global___LoginRequest: _TypeAlias = LoginRequest  # noqa: Y015
 
-@typing.final
-class LoginResponse(google.protobuf.message.Message):
+@_typing.final
+class LoginResponse(_message.Message):
     """A new session and its tokens."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    APPROVAL_TOKEN_FIELD_NUMBER: builtins.int
-    MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
-    HAS_PASSKEY_FIELD_NUMBER: builtins.int
-    DEVICE_TOKEN_FIELD_NUMBER: builtins.int
-    token: builtins.str
+    TOKEN_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    APPROVAL_TOKEN_FIELD_NUMBER: _builtins.int
+    MUST_ADD_PASSKEY_FIELD_NUMBER: _builtins.int
+    HAS_PASSKEY_FIELD_NUMBER: _builtins.int
+    DEVICE_TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
     """The session token. Send it with later calls in the metadata entry `authorization: Bearer TOKEN`."""
-    user: builtins.str
+    user: _builtins.str
     """The name of the user who logged in."""
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The role of the user who logged in."""
-    approval_token: builtins.str
+    approval_token: _builtins.str
     """A restricted token for the same session. It can only read balances, pay registered merchants, and view or
     revoke its own session. It is returned to the web console, and for a login with `SESSION_SCOPE_APPROVAL`, in
     which case it equals `token`. Otherwise it is empty.
     """
-    must_add_passkey: builtins.bool
+    must_add_passkey: _builtins.bool
     """True if the cluster requires this user to have a passkey and the user has not added one yet. The user must add
     a passkey before doing anything else.
     """
-    has_passkey: builtins.bool
+    has_passkey: _builtins.bool
     """True if the user has a passkey, and must therefore confirm payments with it."""
-    device_token: builtins.str
+    device_token: _builtins.str
     """Proof that this browser has logged in as the user. It is returned only to the web console, for a user who logs
     in with a password. If the console sends it in the metadata entry `x-device-token` of a later call that checks
     this user's password, other people's wrong passwords do not delay that call. It grants no access.
     """
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the session expires."""
 
     def __init__(
         self,
         *,
-        token: builtins.str = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        user: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        approval_token: builtins.str = ...,
-        must_add_passkey: builtins.bool = ...,
-        has_passkey: builtins.bool = ...,
-        device_token: builtins.str = ...,
+        token: _builtins.str = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        user: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        approval_token: _builtins.str = ...,
+        must_add_passkey: _builtins.bool = ...,
+        has_passkey: _builtins.bool = ...,
+        device_token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["approval_token", b"approval_token", "device_token", b"device_token", "expires_at", b"expires_at", "has_passkey", b"has_passkey", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approval_token", b"approval_token", "device_token", b"device_token", "expires_at", b"expires_at", "has_passkey", b"has_passkey", "must_add_passkey", b"must_add_passkey", "role", b"role", "token", b"token", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LoginResponse: typing_extensions.TypeAlias = LoginResponse
+Global___LoginResponse: _TypeAlias = LoginResponse  # noqa: Y015
 
-@typing.final
-class LogoutRequest(google.protobuf.message.Message):
+@_typing.final
+class LogoutRequest(_message.Message):
     """The request message of `Logout`. If no field is set, the call revokes the calling session."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVERYWHERE_FIELD_NUMBER: builtins.int
-    SESSION_ID_FIELD_NUMBER: builtins.int
-    everywhere: builtins.bool
+    EVERYWHERE_FIELD_NUMBER: _builtins.int
+    SESSION_ID_FIELD_NUMBER: _builtins.int
+    everywhere: _builtins.bool
     """If true, revokes all of the user's sessions."""
-    session_id: builtins.str
+    session_id: _builtins.str
     """The ID of one of the user's sessions (`Session.id`), to revoke instead of the calling session. The call fails
     with `NOT_FOUND` if the user has no such session.
     """
@@ -713,202 +720,227 @@ class LogoutRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        everywhere: builtins.bool = ...,
-        session_id: builtins.str = ...,
+        everywhere: _builtins.bool = ...,
+        session_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["everywhere", b"everywhere", "session_id", b"session_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["everywhere", b"everywhere", "session_id", b"session_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LogoutRequest: typing_extensions.TypeAlias = LogoutRequest
+Global___LogoutRequest: _TypeAlias = LogoutRequest  # noqa: Y015
 
-@typing.final
-class LogoutResponse(google.protobuf.message.Message):
+@_typing.final
+class LogoutResponse(_message.Message):
     """The response message of `Logout`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LogoutResponse: typing_extensions.TypeAlias = LogoutResponse
+Global___LogoutResponse: _TypeAlias = LogoutResponse  # noqa: Y015
 
-@typing.final
-class ListSessionsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListSessionsRequest(_message.Message):
     """The request message of `ListSessions`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> ListSessionsResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListSessionsRequest: typing_extensions.TypeAlias = ListSessionsRequest
+Global___ListSessionsRequest: _TypeAlias = ListSessionsRequest  # noqa: Y015
 
-@typing.final
-class ListSessionsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListSessionsResponse(_message.Message):
     """The calling user's sessions, and information about the user."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSIONS_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    PROVIDER_FIELD_NUMBER: builtins.int
-    HAS_PASSKEY_FIELD_NUMBER: builtins.int
-    MUST_ADD_PASSKEY_FIELD_NUMBER: builtins.int
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    IS_CASHIER_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    SESSIONS_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    PROVIDER_FIELD_NUMBER: _builtins.int
+    HAS_PASSKEY_FIELD_NUMBER: _builtins.int
+    MUST_ADD_PASSKEY_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    IS_CASHIER_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The name of the calling user."""
-    role: interbank.v1.access_pb2.Role.ValueType
+    role: _access_pb2.Role.ValueType
     """The role of the calling user."""
-    provider: builtins.str
+    provider: _builtins.str
     """The name of the OpenID Connect provider through which the user logs in. It is empty if the user does not log
     in through a provider.
     """
-    has_passkey: builtins.bool
+    has_passkey: _builtins.bool
     """True if the user logs in with a passkey instead of a password."""
-    must_add_passkey: builtins.bool
+    must_add_passkey: _builtins.bool
     """True if the cluster requires this user to have a passkey and the user has not added one yet. The user must add
     a passkey before doing anything else.
     """
-    merchant_name: builtins.str
+    merchant_name: _builtins.str
     """The display name under which an operator registered the user as a merchant. It is empty if the user is not a
     merchant.
     """
-    is_cashier: builtins.bool
+    is_cashier: _builtins.bool
     """True if an operator has registered the user as a cashier."""
-    @property
-    def sessions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Session]:
+    @_builtins.property
+    def sessions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Session]:
         """The user's active sessions, newest first."""
 
     def __init__(
         self,
         *,
-        sessions: collections.abc.Iterable[Global___Session] | None = ...,
-        user: builtins.str = ...,
-        role: interbank.v1.access_pb2.Role.ValueType = ...,
-        provider: builtins.str = ...,
-        has_passkey: builtins.bool = ...,
-        must_add_passkey: builtins.bool = ...,
-        merchant_name: builtins.str = ...,
-        is_cashier: builtins.bool = ...,
+        sessions: _abc.Iterable[Global___Session] | None = ...,
+        user: _builtins.str = ...,
+        role: _access_pb2.Role.ValueType = ...,
+        provider: _builtins.str = ...,
+        has_passkey: _builtins.bool = ...,
+        must_add_passkey: _builtins.bool = ...,
+        merchant_name: _builtins.str = ...,
+        is_cashier: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["has_passkey", b"has_passkey", "is_cashier", b"is_cashier", "merchant_name", b"merchant_name", "must_add_passkey", b"must_add_passkey", "provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_passkey", b"has_passkey", "is_cashier", b"is_cashier", "merchant_name", b"merchant_name", "must_add_passkey", b"must_add_passkey", "provider", b"provider", "role", b"role", "sessions", b"sessions", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListSessionsResponse: typing_extensions.TypeAlias = ListSessionsResponse
+Global___ListSessionsResponse: _TypeAlias = ListSessionsResponse  # noqa: Y015
 
-@typing.final
-class Session(google.protobuf.message.Message):
+@_typing.final
+class Session(_message.Message):
     """An active login session."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    CERTIFICATE_FIELD_NUMBER: builtins.int
-    IS_CURRENT_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    DEVICE_NAME_FIELD_NUMBER: builtins.int
-    certificate: builtins.str
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_FIELD_NUMBER: _builtins.int
+    IS_CURRENT_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    DEVICE_NAME_FIELD_NUMBER: _builtins.int
+    certificate: _builtins.str
     """The identity of the client certificate that the session is bound to, such as `client/shell`."""
-    is_current: builtins.bool
+    is_current: _builtins.bool
     """True if this is the session that made the current call."""
-    id: builtins.str
+    id: _builtins.str
     """The ID of the session, as used in `LogoutRequest.session_id` and in the audit log. It is not a credential."""
-    device_name: builtins.str
+    device_name: _builtins.str
     """The browser and the system of a login at the web console, such as `Safari, iPhone`, as the browser has reported
     them. It is empty if they are not known.
     """
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the user logged in."""
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the session expires."""
 
     def __init__(
         self,
         *,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        certificate: builtins.str = ...,
-        is_current: builtins.bool = ...,
-        id: builtins.str = ...,
-        device_name: builtins.str = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        certificate: _builtins.str = ...,
+        is_current: _builtins.bool = ...,
+        id: _builtins.str = ...,
+        device_name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["certificate", b"certificate", "created_at", b"created_at", "device_name", b"device_name", "expires_at", b"expires_at", "id", b"id", "is_current", b"is_current"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "expires_at", b"expires_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate", b"certificate", "created_at", b"created_at", "device_name", b"device_name", "expires_at", b"expires_at", "id", b"id", "is_current", b"is_current"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Session: typing_extensions.TypeAlias = Session
+Global___Session: _TypeAlias = Session  # noqa: Y015
 
-@typing.final
-class PayRequest(google.protobuf.message.Message):
+@_typing.final
+class PayRequest(_message.Message):
     """A payment to send."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    CREDITOR_REFERENCE_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the payment: a UUID in lower case with hyphens. Required. Generate and store it before
     the first attempt, and send the same value with every retry. The key is scoped to the calling user and never
     expires. Version 7 UUIDs give the best database performance.
     """
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The account to debit, written `user@BANK`. Required. It must belong to the caller."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The account to credit, written `user@BANK`, such as `bob@HDFC`. Required. It must differ from `payer_account`."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to pay, in minor units (paise for INR). It must be greater than 0. In JavaScript, pass an integer
     or a string of digits, because protobuf.js silently truncates 12.50 to 12.
     """
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amount, as an ISO 4217 code such as `INR`, in upper or lower case. Required."""
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note that both the payer and the payee see: up to 140 characters on one line."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """The payer's reference for the payment, which the payee also sees (`EndToEndId` in ISO 20022): up to 35
     characters on one line. It is optional, and need not be unique.
     """
-    creditor_reference: builtins.str
+    creditor_reference: _builtins.str
     """The reference that the payee uses to match the payment to an invoice (`CdtrRefInf/Ref` in ISO 20022), such as
     `RF18539007547034`: up to 35 characters on one line. Optional.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
@@ -918,35 +950,39 @@ class PayRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        payer_account: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        memo: builtins.str = ...,
-        end_to_end_id: builtins.str = ...,
-        creditor_reference: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        payer_account: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        end_to_end_id: _builtins.str = ...,
+        creditor_reference: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor_reference", b"creditor_reference", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "creditor_reference", b"creditor_reference", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayRequest: typing_extensions.TypeAlias = PayRequest
+Global___PayRequest: _TypeAlias = PayRequest  # noqa: Y015
 
-@typing.final
-class PayResponse(google.protobuf.message.Message):
+@_typing.final
+class PayResponse(_message.Message):
     """The final outcome of a payment."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    DECIDED_AT_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    DECIDED_AT_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The payment ID from the request."""
     outcome: Global___Outcome.ValueType
     """The outcome of the payment: `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`. It was recorded durably before this
@@ -954,39 +990,42 @@ class PayResponse(google.protobuf.message.Message):
     """
     reason: Global___DeclineReason.ValueType
     """The reason why the payment was declined. It is not set if the payment was committed."""
-    replayed: builtins.bool
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """The public ID of the payment, which begins with `txn_` and is unique in the cluster."""
-    @property
-    def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def decided_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the gateway committed or declined the payment."""
 
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the gateway started processing the payment."""
 
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
+        payment_id: _builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
         reason: Global___DeclineReason.ValueType = ...,
-        replayed: builtins.bool = ...,
-        decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        transaction_id: builtins.str = ...,
+        replayed: _builtins.bool = ...,
+        decided_at: _timestamp_pb2.Timestamp | None = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        transaction_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "decided_at", b"decided_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayResponse: typing_extensions.TypeAlias = PayResponse
+Global___PayResponse: _TypeAlias = PayResponse  # noqa: Y015
 
-@typing.final
-class PayManyRequest(google.protobuf.message.Message):
+@_typing.final
+class PayManyRequest(_message.Message):
     """A batch of payments on a `PayMany` stream.
 
     A message can be at most 128 KiB, which is enough for 1,024 payments of 128 bytes each, and can contain at most
@@ -994,32 +1033,36 @@ class PayManyRequest(google.protobuf.message.Message):
     `RetryInfo`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENTS_FIELD_NUMBER: builtins.int
-    @property
-    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayRequest]:
+    PAYMENTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payments(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayRequest]:
         """The payments to send. Each one is processed independently of the others."""
 
     def _streamed_response(self) -> PayManyResponse: ...
     def __init__(
         self,
         *,
-        payments: collections.abc.Iterable[Global___PayRequest] | None = ...,
+        payments: _abc.Iterable[Global___PayRequest] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payments", b"payments"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payments", b"payments"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayManyRequest: typing_extensions.TypeAlias = PayManyRequest
+Global___PayManyRequest: _TypeAlias = PayManyRequest  # noqa: Y015
 
-@typing.final
-class PayManyResponse(google.protobuf.message.Message):
+@_typing.final
+class PayManyResponse(_message.Message):
     """A batch of results on a `PayMany` stream."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayResult]:
         """The results of payments that were sent earlier on the stream, in any order. Match each result to its payment
         by `payment_id`.
         """
@@ -1027,25 +1070,29 @@ class PayManyResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[Global___PayResult] | None = ...,
+        results: _abc.Iterable[Global___PayResult] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayManyResponse: typing_extensions.TypeAlias = PayManyResponse
+Global___PayManyResponse: _TypeAlias = PayManyResponse  # noqa: Y015
 
-@typing.final
-class PayResult(google.protobuf.message.Message):
+@_typing.final
+class PayResult(_message.Message):
     """The result of one payment in a batch: either its outcome or an error."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The payment ID from the request. An invalid ID is truncated to 64 characters."""
     outcome: Global___Outcome.ValueType
     """The outcome of the payment: `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`. It is not set if the payment has no
@@ -1053,11 +1100,11 @@ class PayResult(google.protobuf.message.Message):
     """
     reason: Global___DeclineReason.ValueType
     """The reason why the payment was declined. It is set only if `outcome` is `OUTCOME_DECLINED`."""
-    replayed: builtins.bool
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """The public ID of the payment, which begins with `txn_`. It is empty if there is no outcome."""
-    @property
+    @_builtins.property
     def error(self) -> Global___PayError:
         """The error that `Pay` would have returned for this payment. It is set only if there is no outcome. The
         introduction to `payment.proto` explains which errors to retry.
@@ -1066,119 +1113,134 @@ class PayResult(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
+        payment_id: _builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
         reason: Global___DeclineReason.ValueType = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
         error: Global___PayError | None = ...,
-        transaction_id: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["error", b"error"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "outcome", b"outcome", "payment_id", b"payment_id", "reason", b"reason", "replayed", b"replayed", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayResult: typing_extensions.TypeAlias = PayResult
+Global___PayResult: _TypeAlias = PayResult  # noqa: Y015
 
-@typing.final
-class PayError(google.protobuf.message.Message):
+@_typing.final
+class PayError(_message.Message):
     """The error for one payment on a `PayMany` stream. It carries the same information as the gRPC status of a failed
     `Pay` call.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CODE_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    VIOLATIONS_FIELD_NUMBER: builtins.int
-    RETRY_AFTER_MS_FIELD_NUMBER: builtins.int
-    BRIEF_MESSAGE_FIELD_NUMBER: builtins.int
-    code: builtins.int
+    CODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    VIOLATIONS_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    BRIEF_MESSAGE_FIELD_NUMBER: _builtins.int
+    code: _builtins.int
     """The numeric gRPC status code, such as 3 for `INVALID_ARGUMENT`."""
-    message: builtins.str
+    message: _builtins.str
     """A human-readable description of the error."""
-    retry_after_ms: builtins.int
+    retry_after_ms: _builtins.int
     """How long to wait before retrying the payment, in milliseconds. It is 0 if a retry would not help."""
-    brief_message: builtins.str
+    brief_message: _builtins.str
     """The message without its advice to retry, for a program that retries by itself. It is empty if there is no such
     advice. A call that fails with this advice has a `PayError` with only this field among its error details.
     """
-    @property
-    def violations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___FieldViolation]:
+    @_builtins.property
+    def violations(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldViolation]:
         """The request fields that caused the error, as `google.rpc.BadRequest` would list them."""
 
     def __init__(
         self,
         *,
-        code: builtins.int = ...,
-        message: builtins.str = ...,
-        violations: collections.abc.Iterable[Global___FieldViolation] | None = ...,
-        retry_after_ms: builtins.int = ...,
-        brief_message: builtins.str = ...,
+        code: _builtins.int = ...,
+        message: _builtins.str = ...,
+        violations: _abc.Iterable[Global___FieldViolation] | None = ...,
+        retry_after_ms: _builtins.int = ...,
+        brief_message: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["brief_message", b"brief_message", "code", b"code", "message", b"message", "retry_after_ms", b"retry_after_ms", "violations", b"violations"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief_message", b"brief_message", "code", b"code", "message", b"message", "retry_after_ms", b"retry_after_ms", "violations", b"violations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayError: typing_extensions.TypeAlias = PayError
+Global___PayError: _TypeAlias = PayError  # noqa: Y015
 
-@typing.final
-class FieldViolation(google.protobuf.message.Message):
+@_typing.final
+class FieldViolation(_message.Message):
     """A problem with one field of a request."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIELD_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    field: builtins.str
+    FIELD_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    field: _builtins.str
     """The name of the request field, such as `amount_minor`."""
-    description: builtins.str
+    description: _builtins.str
     """A human-readable explanation of what is wrong with the field."""
     def __init__(
         self,
         *,
-        field: builtins.str = ...,
-        description: builtins.str = ...,
+        field: _builtins.str = ...,
+        description: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["description", b"description", "field", b"field"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "field", b"field"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FieldViolation: typing_extensions.TypeAlias = FieldViolation
+Global___FieldViolation: _TypeAlias = FieldViolation  # noqa: Y015
 
-@typing.final
-class RefundRequest(google.protobuf.message.Message):
+@_typing.final
+class RefundRequest(_message.Message):
     """The request message of `Refund`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    WARNS_OF_DUPLICATE_FIELD_NUMBER: builtins.int
-    DUPLICATE_ID_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    WARNS_OF_DUPLICATE_FIELD_NUMBER: _builtins.int
+    DUPLICATE_ID_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the refund itself, not of the original payment: a UUID in lower case with hyphens.
     Required. Generate and store it before the first attempt, and send the same value with every retry.
     """
-    original_id: builtins.str
+    original_id: _builtins.str
     """The transaction ID of the transaction to refund. It can identify a payment, a capture or a captured
     authorization whose payee is the caller, or one of the caller's paid payment requests.
 
@@ -1187,40 +1249,40 @@ class RefundRequest(google.protobuf.message.Message):
 
     Set exactly one of `original_id`, `original_idempotency_key` and `request_id`.
     """
-    original_payer: builtins.str
+    original_payer: _builtins.str
     """The user name of the original transaction's payer. Optional. If it is set, only a transaction from this payer
     matches.
     """
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to refund, in minor units (paise for INR). It must be greater than 0. If it is omitted, everything
     that has not been refunded yet is refunded, and a retry refers to that same amount.
     """
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note about the refund: up to 140 characters on one line."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency that the caller expects the original transaction to have, as an ISO 4217 code in either case.
     Optional. If the currencies differ, the call fails with `INVALID_ARGUMENT`.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """The request ID or transaction ID of one of the caller's payment requests, whose payment is to be refunded. If
     it is set, leave `original_id`, `original_payer` and `original_idempotency_key` empty.
     """
-    original_idempotency_key: builtins.str
+    original_idempotency_key: _builtins.str
     """The idempotency key with which the caller created the capture, charge or payment request to refund, as an
     alternative to `original_id`. The key is looked up only among the transactions that the caller ordered.
     """
-    warns_of_duplicate: builtins.bool
+    warns_of_duplicate: _builtins.bool
     """Asks for `RefundResponse.duplicate`. Set it if a person enters the refund, and may not know of an earlier one."""
-    duplicate_id: builtins.str
+    duplicate_id: _builtins.str
     """The `payment_id` of the `RefundResponse.duplicate` of which that person has been warned, if any."""
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
@@ -1230,46 +1292,50 @@ class RefundRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        original_id: builtins.str = ...,
-        original_payer: builtins.str = ...,
-        amount_minor: builtins.int | None = ...,
-        memo: builtins.str = ...,
-        currency: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
-        request_id: builtins.str = ...,
-        original_idempotency_key: builtins.str = ...,
-        warns_of_duplicate: builtins.bool = ...,
-        duplicate_id: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        original_id: _builtins.str = ...,
+        original_payer: _builtins.str = ...,
+        amount_minor: _builtins.int | None = ...,
+        memo: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        original_idempotency_key: _builtins.str = ...,
+        warns_of_duplicate: _builtins.bool = ...,
+        duplicate_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "duplicate_id", b"duplicate_id", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id", "warns_of_duplicate", b"warns_of_duplicate"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "duplicate_id", b"duplicate_id", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id", "warns_of_duplicate", b"warns_of_duplicate"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount_minor: _TypeAlias = _typing.Literal["amount_minor"]  # noqa: Y015
+    _WhichOneofArgType__amount_minor: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount_minor) -> _WhichOneofReturnType__amount_minor | None: ...
 
-Global___RefundRequest: typing_extensions.TypeAlias = RefundRequest
+Global___RefundRequest: _TypeAlias = RefundRequest  # noqa: Y015
 
-@typing.final
-class RefundResponse(google.protobuf.message.Message):
+@_typing.final
+class RefundResponse(_message.Message):
     """The response message of `Refund`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    DUPLICATE_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
+    @_builtins.property
     def payment(self) -> Global___Payment:
         """The refund. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this
         response was sent.
         """
 
-    @property
+    @_builtins.property
     def duplicate(self) -> Global___Payment:
         """With `warns_of_duplicate`, the caller's refund of the same amount to the same account that is in flight, or
         was committed in the last ten minutes. If it is set, nothing was sent and `payment` is not set. To refund
@@ -1280,73 +1346,80 @@ class RefundResponse(google.protobuf.message.Message):
         self,
         *,
         payment: Global___Payment | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
         duplicate: Global___Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duplicate", b"duplicate", "payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RefundResponse: typing_extensions.TypeAlias = RefundResponse
+Global___RefundResponse: _TypeAlias = RefundResponse  # noqa: Y015
 
-@typing.final
-class AuthorizeRequest(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeRequest(_message.Message):
     """The request message of `Authorize`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    DURATION_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    DURATION_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the authorization: a UUID in lower case with hyphens. Required. Generate and store it
     before the first attempt, and send the same value with every retry.
     """
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The account in which to reserve the money, written `user@BANK`. Required. It must belong to the caller."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The account that receives the money if the authorization is captured, written `user@BANK`. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to reserve, in minor units (paise for INR). It must be greater than 0."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amount, as an ISO 4217 code such as `INR`, in upper or lower case. Required."""
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note that both the payer and the payee see: up to 140 characters on one line."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    @property
-    def duration(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def duration(self) -> _duration_pb2.Duration:
         """How long the money stays reserved before the authorization expires. It must be a whole number of seconds, from
         1 second to 30 days. The default is 7 days.
         """
 
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
@@ -1356,35 +1429,38 @@ class AuthorizeRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        payer_account: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        memo: builtins.str = ...,
-        duration: google.protobuf.duration_pb2.Duration | None = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        payer_account: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        duration: _duration_pb2.Duration | None = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["duration", b"duration"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "duration", b"duration", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["duration", b"duration"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "duration", b"duration", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeRequest: typing_extensions.TypeAlias = AuthorizeRequest
+Global___AuthorizeRequest: _TypeAlias = AuthorizeRequest  # noqa: Y015
 
-@typing.final
-class AuthorizeResponse(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeResponse(_message.Message):
     """The response message of `Authorize`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
+    @_builtins.property
     def payment(self) -> Global___Payment:
         """The authorization. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before
         this response was sent.
@@ -1394,50 +1470,57 @@ class AuthorizeResponse(google.protobuf.message.Message):
         self,
         *,
         payment: Global___Payment | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeResponse: typing_extensions.TypeAlias = AuthorizeResponse
+Global___AuthorizeResponse: _TypeAlias = AuthorizeResponse  # noqa: Y015
 
-@typing.final
-class CaptureRequest(google.protobuf.message.Message):
+@_typing.final
+class CaptureRequest(_message.Message):
     """The request message of `Capture`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the capture itself, not of the authorization: a UUID in lower case with hyphens.
     Required. Generate and store it before the first attempt, and send the same value with every retry.
     """
-    original_id: builtins.str
+    original_id: _builtins.str
     """The transaction ID of an authorization whose payee is the caller, or of the caller's payment request with
     manual capture.
 
@@ -1446,37 +1529,37 @@ class CaptureRequest(google.protobuf.message.Message):
 
     Set exactly one of `original_id`, `original_idempotency_key` and `request_id`.
     """
-    original_payer: builtins.str
+    original_payer: _builtins.str
     """The user name of the authorization's payer. Optional. If it is set, only an authorization from this payer
     matches.
     """
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount to capture, in minor units (paise for INR). It must be greater than 0. If it is omitted, the whole
     authorized amount is captured.
     """
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note about the capture: up to 140 characters on one line."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency that the caller expects the authorization to have, as an ISO 4217 code in either case. Optional. If
     the currencies differ, the call fails with `INVALID_ARGUMENT`.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """The request ID or transaction ID of one of the caller's payment requests. It selects the authorization that
     paid the request. If it is set, leave `original_id`, `original_payer` and `original_idempotency_key` empty.
     """
-    original_idempotency_key: builtins.str
+    original_idempotency_key: _builtins.str
     """The idempotency key with which the caller created a payment request, as an alternative to `original_id`. It
     selects the authorization that paid the request. The key is looked up only among the transactions that the
     caller ordered.
     """
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
@@ -1486,37 +1569,41 @@ class CaptureRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        original_id: builtins.str = ...,
-        original_payer: builtins.str = ...,
-        amount_minor: builtins.int | None = ...,
-        memo: builtins.str = ...,
-        currency: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
-        request_id: builtins.str = ...,
-        original_idempotency_key: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        original_id: _builtins.str = ...,
+        original_payer: _builtins.str = ...,
+        amount_minor: _builtins.int | None = ...,
+        memo: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        original_idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_amount_minor", b"_amount_minor"]) -> typing.Literal["amount_minor"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "currency", b"currency", "idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount_minor: _TypeAlias = _typing.Literal["amount_minor"]  # noqa: Y015
+    _WhichOneofArgType__amount_minor: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount_minor) -> _WhichOneofReturnType__amount_minor | None: ...
 
-Global___CaptureRequest: typing_extensions.TypeAlias = CaptureRequest
+Global___CaptureRequest: _TypeAlias = CaptureRequest  # noqa: Y015
 
-@typing.final
-class CaptureResponse(google.protobuf.message.Message):
+@_typing.final
+class CaptureResponse(_message.Message):
     """The response message of `Capture`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
+    @_builtins.property
     def payment(self) -> Global___Payment:
         """The capture. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this
         response was sent.
@@ -1526,48 +1613,55 @@ class CaptureResponse(google.protobuf.message.Message):
         self,
         *,
         payment: Global___Payment | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CaptureResponse: typing_extensions.TypeAlias = CaptureResponse
+Global___CaptureResponse: _TypeAlias = CaptureResponse  # noqa: Y015
 
-@typing.final
-class VoidRequest(google.protobuf.message.Message):
+@_typing.final
+class VoidRequest(_message.Message):
     """The request message of `Void`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_PAYER_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_PAYER_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The idempotency key of the void itself, not of the authorization: a UUID in lower case with hyphens. Required.
     Generate and store it before the first attempt, and send the same value with every retry.
     """
-    original_id: builtins.str
+    original_id: _builtins.str
     """The transaction ID of an authorization whose payee is the caller, or of the caller's payment request with
     manual capture.
 
@@ -1576,29 +1670,29 @@ class VoidRequest(google.protobuf.message.Message):
 
     Set exactly one of `original_id`, `original_idempotency_key` and `request_id`.
     """
-    original_payer: builtins.str
+    original_payer: _builtins.str
     """The user name of the authorization's payer. Optional. If it is set, only an authorization from this payer
     matches.
     """
-    memo: builtins.str
+    memo: _builtins.str
     """An optional note about the void: up to 140 characters on one line."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which the caller derived `payment_id`, such as `order-1042`: up to 255 characters on one line.
     Optional. The gateway returns it to the caller exactly as written. It is not a secret, because the
     other party can test guesses against the derived ID.
     The introduction to `payment.proto` explains the derivation.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """The request ID or transaction ID of one of the caller's payment requests. It selects the authorization that
     paid the request. If it is set, leave `original_id`, `original_payer` and `original_idempotency_key` empty.
     """
-    original_idempotency_key: builtins.str
+    original_idempotency_key: _builtins.str
     """The idempotency key with which the caller created a payment request, as an alternative to `original_id`. It
     selects the authorization that paid the request. The key is looked up only among the transactions that the
     caller ordered.
     """
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Optional key-value pairs for the caller's own use, which the other party never sees. There can be at most 20
         keys of 1 to 40 characters each. The keys and values must not contain line breaks or other control characters,
         and must total at most 2 KiB in UTF-8. A retry must send the same metadata.
@@ -1608,33 +1702,37 @@ class VoidRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        original_id: builtins.str = ...,
-        original_payer: builtins.str = ...,
-        memo: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
-        request_id: builtins.str = ...,
-        original_idempotency_key: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        original_id: _builtins.str = ...,
+        original_payer: _builtins.str = ...,
+        memo: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        original_idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_idempotency_key", b"original_idempotency_key", "original_payer", b"original_payer", "payment_id", b"payment_id", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VoidRequest: typing_extensions.TypeAlias = VoidRequest
+Global___VoidRequest: _TypeAlias = VoidRequest  # noqa: Y015
 
-@typing.final
-class VoidResponse(google.protobuf.message.Message):
+@_typing.final
+class VoidResponse(_message.Message):
     """The response message of `Void`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if an earlier attempt with the same `payment_id` had already recorded this outcome, so this call changed
     nothing. Do not use this flag to count transactions: if two attempts wait for the outcome at the same time, it
     is false in both responses.
     """
-    @property
+    @_builtins.property
     def payment(self) -> Global___Payment:
         """The void. Its outcome is `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`, and was recorded durably before this
         response was sent.
@@ -1644,36 +1742,39 @@ class VoidResponse(google.protobuf.message.Message):
         self,
         *,
         payment: Global___Payment | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___VoidResponse: typing_extensions.TypeAlias = VoidResponse
+Global___VoidResponse: _TypeAlias = VoidResponse  # noqa: Y015
 
-@typing.final
-class GetPaymentRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPaymentRequest(_message.Message):
     """The request message of `GetPayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    PAYER_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    payment_id: builtins.str
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    PAYER_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    payment_id: _builtins.str
     """The transaction ID of the transaction to return. Set either this field or `idempotency_key`.
 
     A bare payment ID matches only a transaction that the user ordered, unless `payer` is set. If it
     then matches several, the call fails with `INVALID_ARGUMENT`, and the error lists the candidates.
     """
-    user: builtins.str
+    user: _builtins.str
     """The user whose transaction to return. A customer can leave it empty, and cannot specify another user. An
     auditor must set it.
     """
-    payer: builtins.str
+    payer: _builtins.str
     """The user name of the transaction's payer. Optional. If it is set, only a transaction from this payer matches."""
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The idempotency key of the transaction, as the original text or as a UUID. Use it instead of `payment_id`. The
     key is looked up only among the transactions that the user ordered.
     """
@@ -1681,23 +1782,27 @@ class GetPaymentRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payment_id: builtins.str = ...,
-        user: builtins.str = ...,
-        payer: builtins.str = ...,
-        idempotency_key: builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        user: _builtins.str = ...,
+        payer: _builtins.str = ...,
+        idempotency_key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["idempotency_key", b"idempotency_key", "payer", b"payer", "payment_id", b"payment_id", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "payer", b"payer", "payment_id", b"payment_id", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPaymentRequest: typing_extensions.TypeAlias = GetPaymentRequest
+Global___GetPaymentRequest: _TypeAlias = GetPaymentRequest  # noqa: Y015
 
-@typing.final
-class GetPaymentResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPaymentResponse(_message.Message):
     """The response message of `GetPayment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYMENT_FIELD_NUMBER: builtins.int
-    @property
+    PAYMENT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def payment(self) -> Global___Payment:
         """The requested transaction."""
 
@@ -1706,84 +1811,91 @@ class GetPaymentResponse(google.protobuf.message.Message):
         *,
         payment: Global___Payment | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payment", b"payment"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payment", b"payment"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPaymentResponse: typing_extensions.TypeAlias = GetPaymentResponse
+Global___GetPaymentResponse: _TypeAlias = GetPaymentResponse  # noqa: Y015
 
-@typing.final
-class Payment(google.protobuf.message.Message):
+@_typing.final
+class Payment(_message.Message):
     """A transaction of any kind, such as a payment, a refund or an authorization. The field `kind` tells them apart."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetadataEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    PAYMENT_ID_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    MEMO_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    DIRECTION_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    DECIDED_AT_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    ORIGINAL_TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_ID_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    RELEASED_MINOR_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    CREDITOR_REFERENCE_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    IDEMPOTENCY_KEY_FIELD_NUMBER: builtins.int
-    REQUEST_TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    MANDATE_ID_FIELD_NUMBER: builtins.int
-    ORIGINAL_MANDATE_ID_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    REVERSED_BY_FIELD_NUMBER: builtins.int
-    IS_PAYOUT_FIELD_NUMBER: builtins.int
-    PAYOUT_MONTH_FIELD_NUMBER: builtins.int
-    REFUNDED_MINOR_FIELD_NUMBER: builtins.int
-    AUTHORIZATION_STATE_FIELD_NUMBER: builtins.int
-    CAPTURED_MINOR_FIELD_NUMBER: builtins.int
-    REFUND_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
-    ENDED_BY_TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    REFUND_IDS_FIELD_NUMBER: builtins.int
-    ENDED_BY_ID_FIELD_NUMBER: builtins.int
-    transaction_id: builtins.str
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    PAYMENT_ID_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    MEMO_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    DIRECTION_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    DECIDED_AT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    ORIGINAL_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_ID_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    RELEASED_MINOR_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    CREDITOR_REFERENCE_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    REQUEST_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
+    ORIGINAL_MANDATE_ID_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    REVERSED_BY_FIELD_NUMBER: _builtins.int
+    IS_PAYOUT_FIELD_NUMBER: _builtins.int
+    PAYOUT_MONTH_FIELD_NUMBER: _builtins.int
+    REFUNDED_MINOR_FIELD_NUMBER: _builtins.int
+    AUTHORIZATION_STATE_FIELD_NUMBER: _builtins.int
+    CAPTURED_MINOR_FIELD_NUMBER: _builtins.int
+    REFUND_TRANSACTION_IDS_FIELD_NUMBER: _builtins.int
+    ENDED_BY_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    REFUND_IDS_FIELD_NUMBER: _builtins.int
+    ENDED_BY_ID_FIELD_NUMBER: _builtins.int
+    transaction_id: _builtins.str
     """The public ID of the transaction, which begins with `txn_` and is unique in the cluster."""
-    payment_id: builtins.str
+    payment_id: _builtins.str
     """The idempotency key that was chosen for the transaction, as a UUID. Different users can choose the same value,
     so use `transaction_id` to identify a transaction.
     """
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The payer's account, written `user@BANK`. An account without a user name, such as `@HDFC`, is the bank itself."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The payee's account, written `user@BANK`. An account without a user name, such as `@HDFC`, is the bank itself."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount of the transaction, in minor units (paise for INR)."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amount, as an ISO 4217 code such as `INR`."""
-    memo: builtins.str
+    memo: _builtins.str
     """The note that was sent with the transaction. If an operator ordered the transaction, customers see the note
     only for a deposit or a withdrawal.
     """
@@ -1797,60 +1909,60 @@ class Payment(google.protobuf.message.Message):
     """The kind of the transaction. Check it before you treat a committed transaction as money received, because some
     kinds, such as an authorization, move no money.
     """
-    original_transaction_id: builtins.str
+    original_transaction_id: _builtins.str
     """For a refund, capture, void or expiry, the transaction ID of the earlier transaction that it refers to."""
-    original_id: builtins.str
+    original_id: _builtins.str
     """For a refund, capture, void or expiry, the payment ID of the earlier transaction that it refers to. Payment
     IDs are not unique across users, so prefer `original_transaction_id`.
     """
-    released_minor: builtins.int
+    released_minor: _builtins.int
     """For a capture, the part of the authorized amount that was not captured and was released to the payer, in minor
     units.
     """
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """The payer's reference for the payment (`EndToEndId` in ISO 20022), if there is one. A refund, capture, void or
     expiry inherits it from the original payment or authorization.
     """
-    creditor_reference: builtins.str
+    creditor_reference: _builtins.str
     """The reference that the payee uses to match the payment to an invoice, if there is one. A refund, capture, void
     or expiry inherits it from the original payment or authorization.
     """
-    idempotency_key: builtins.str
+    idempotency_key: _builtins.str
     """The text from which `payment_id` was derived, if that text was sent with the transaction. Only the user who
     ordered the transaction receives this field, but the other party can test guesses against `payment_id`.
     """
-    request_transaction_id: builtins.str
+    request_transaction_id: _builtins.str
     """The transaction ID of the payment request that this transaction belongs to. It is set for the payer's approval
     of the request, and for any refund, capture, void or expiry that follows the approval.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """The merchant's request ID of the payment request that this transaction belongs to. It is set for the payer's
     approval of the request, and for any refund, capture, void or expiry that follows the approval.
     """
-    mandate_id: builtins.str
+    mandate_id: _builtins.str
     """For a charge, the ID of the mandate under which it was made. For a committed approval that granted a mandate,
     the ID of the new mandate.
     """
-    original_mandate_id: builtins.str
+    original_mandate_id: _builtins.str
     """For a refund, capture, void or expiry, the `mandate_id` of the original payment or authorization. This is a
     separate field because clients may treat any transaction with a `mandate_id` as a charge.
     """
-    description: builtins.str
+    description: _builtins.str
     """For the approval of a payment request, the description of that request. For a refund, capture, void or expiry,
     the description or memo of the original payment or authorization.
     """
-    reversed_by: builtins.str
+    reversed_by: _builtins.str
     """For a refund that an operator ordered on behalf of the payee, the operator's name, or `@operator` if a
     recovery has lost the name. `memo` then contains the reason. For a payment that was recalled, it is the name of
     the payee's bank, and `memo` is the recall's ID. It is empty for all other transactions.
     """
-    is_payout: builtins.bool
+    is_payout: _builtins.bool
     """True for the withdrawal of a payout, and for the deposit that puts a payout back. It is set in a customer's
     history and statements, but not in events.
     """
-    payout_month: builtins.str
+    payout_month: _builtins.str
     """With `is_payout`, the calendar month whose takings are paid out, such as `2027-01`, if there is one."""
-    refunded_minor: builtins.int
+    refunded_minor: _builtins.int
     """For a payment or a capture, the total of its committed refunds so far, in minor units. It is set by
     `GetPayment` and `ListPayments`, but not in events. `GetPayment` also sets it for a captured authorization.
     """
@@ -1858,122 +1970,125 @@ class Payment(google.protobuf.message.Message):
     """For a committed authorization, its current state. It is set by `GetPayment` and `ListPayments`, but not in
     events.
     """
-    captured_minor: builtins.int
+    captured_minor: _builtins.int
     """For a committed authorization, the amount that has been captured, in minor units. It is set by `GetPayment`
     and `ListPayments`, but not in events.
     """
-    ended_by_transaction_id: builtins.str
+    ended_by_transaction_id: _builtins.str
     """For an authorization that is no longer open, the transaction ID of the capture, void or expiry that ended it.
     It is set by `GetPayment`, but not in lists or events.
     """
-    ended_by_id: builtins.str
+    ended_by_id: _builtins.str
     """The payment ID of the capture, void or expiry that `ended_by_transaction_id` identifies."""
-    @property
-    def created_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def created_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the gateway started processing the transaction."""
 
-    @property
-    def decided_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def decided_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the gateway committed or declined the transaction. It is not set while the outcome is
         `OUTCOME_PENDING`.
         """
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """For an authorization, the time at which it expires."""
 
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The key-value pairs that were sent with the transaction. Only the user who ordered the transaction sees them."""
 
-    @property
-    def refund_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def refund_transaction_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The transaction IDs of this transaction's committed refunds, up to the first 1,000. It is set by `GetPayment`,
         but not in lists or events.
         """
 
-    @property
-    def refund_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def refund_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The payment IDs of the refunds in `refund_transaction_ids`, in the same order."""
 
     def __init__(
         self,
         *,
-        transaction_id: builtins.str = ...,
-        payment_id: builtins.str = ...,
-        payer_account: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        memo: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        payment_id: _builtins.str = ...,
+        payer_account: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        memo: _builtins.str = ...,
         outcome: Global___Outcome.ValueType = ...,
         reason: Global___DeclineReason.ValueType = ...,
         direction: Global___Direction.ValueType = ...,
-        created_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        decided_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        created_at: _timestamp_pb2.Timestamp | None = ...,
+        decided_at: _timestamp_pb2.Timestamp | None = ...,
         kind: Global___TransactionKind.ValueType = ...,
-        original_transaction_id: builtins.str = ...,
-        original_id: builtins.str = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        released_minor: builtins.int = ...,
-        end_to_end_id: builtins.str = ...,
-        creditor_reference: builtins.str = ...,
-        metadata: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        idempotency_key: builtins.str = ...,
-        request_transaction_id: builtins.str = ...,
-        request_id: builtins.str = ...,
-        mandate_id: builtins.str = ...,
-        original_mandate_id: builtins.str = ...,
-        description: builtins.str = ...,
-        reversed_by: builtins.str = ...,
-        is_payout: builtins.bool = ...,
-        payout_month: builtins.str = ...,
-        refunded_minor: builtins.int = ...,
+        original_transaction_id: _builtins.str = ...,
+        original_id: _builtins.str = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        released_minor: _builtins.int = ...,
+        end_to_end_id: _builtins.str = ...,
+        creditor_reference: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        idempotency_key: _builtins.str = ...,
+        request_transaction_id: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        mandate_id: _builtins.str = ...,
+        original_mandate_id: _builtins.str = ...,
+        description: _builtins.str = ...,
+        reversed_by: _builtins.str = ...,
+        is_payout: _builtins.bool = ...,
+        payout_month: _builtins.str = ...,
+        refunded_minor: _builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
-        captured_minor: builtins.int = ...,
-        refund_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        ended_by_transaction_id: builtins.str = ...,
-        refund_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        ended_by_id: builtins.str = ...,
+        captured_minor: _builtins.int = ...,
+        refund_transaction_ids: _abc.Iterable[_builtins.str] | None = ...,
+        ended_by_transaction_id: _builtins.str = ...,
+        refund_ids: _abc.Iterable[_builtins.str] | None = ...,
+        ended_by_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_payout", b"is_payout", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "payout_month", b"payout_month", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_payout", b"is_payout", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "payout_month", b"payout_month", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Payment: typing_extensions.TypeAlias = Payment
+Global___Payment: _TypeAlias = Payment  # noqa: Y015
 
-@typing.final
-class ListPaymentsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListPaymentsRequest(_message.Message):
     """The request message of `ListPayments`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    FILTER_FIELD_NUMBER: builtins.int
-    INCLUDE_MERCHANT_NAMES_FIELD_NUMBER: builtins.int
-    INCLUDE_PERSON_NAMES_FIELD_NUMBER: builtins.int
-    SALE_SEARCH_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    INCLUDE_MERCHANT_NAMES_FIELD_NUMBER: _builtins.int
+    INCLUDE_PERSON_NAMES_FIELD_NUMBER: _builtins.int
+    SALE_SEARCH_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The maximum number of transactions to return. The default is 20, and values above 500 are treated as 500."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
-    user: builtins.str
+    user: _builtins.str
     """The user whose transactions to list. A customer can leave it empty, and cannot specify another user. An
     auditor must set it.
     """
-    include_merchant_names: builtins.bool
+    include_merchant_names: _builtins.bool
     """If true, the response includes `merchant_names`."""
-    include_person_names: builtins.bool
+    include_person_names: _builtins.bool
     """If true, the response includes `person_names`. Only the web console may set it."""
-    sale_search: builtins.str
+    sale_search: _builtins.str
     """Selects the committed payments and authorizations that the user has received, by the six digits on their
     receipt (`664-846`) or by a part of the payer's user name or of the entry in `merchant_names` or
     `person_names`. A full name finds everybody whose name is shortened alike.
     At most 100 characters. Only the web console may set it, and it
     must be repeated with each page token.
     """
-    @property
+    @_builtins.property
     def filter(self) -> Global___PaymentFilter:
         """The conditions that the transactions must meet. Optional. The page token stores the filter, so you can omit it
         when you request later pages. Adding or changing a condition on a later page fails with `INVALID_ARGUMENT`.
@@ -1984,146 +2099,160 @@ class ListPaymentsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        user: builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        user: _builtins.str = ...,
         filter: Global___PaymentFilter | None = ...,
-        include_merchant_names: builtins.bool = ...,
-        include_person_names: builtins.bool = ...,
-        sale_search: builtins.str = ...,
+        include_merchant_names: _builtins.bool = ...,
+        include_person_names: _builtins.bool = ...,
+        sale_search: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["filter", b"filter"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["filter", b"filter", "include_merchant_names", b"include_merchant_names", "include_person_names", b"include_person_names", "page_size", b"page_size", "page_token", b"page_token", "sale_search", b"sale_search", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "include_merchant_names", b"include_merchant_names", "include_person_names", b"include_person_names", "page_size", b"page_size", "page_token", b"page_token", "sale_search", b"sale_search", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPaymentsRequest: typing_extensions.TypeAlias = ListPaymentsRequest
+Global___ListPaymentsRequest: _TypeAlias = ListPaymentsRequest  # noqa: Y015
 
-@typing.final
-class PaymentFilter(google.protobuf.message.Message):
+@_typing.final
+class PaymentFilter(_message.Message):
     """Conditions for `ListPayments`. Every field is optional, and a transaction must meet all the conditions that are
     set.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KINDS_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    COUNTERPARTY_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    DECIDED_FROM_FIELD_NUMBER: builtins.int
-    DECIDED_BEFORE_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    MANDATE_ID_FIELD_NUMBER: builtins.int
+    KINDS_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    COUNTERPARTY_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    DECIDED_FROM_FIELD_NUMBER: _builtins.int
+    DECIDED_BEFORE_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    MANDATE_ID_FIELD_NUMBER: _builtins.int
     outcome: Global___Outcome.ValueType
     """Selects transactions with this outcome, which must be `OUTCOME_COMMITTED` or `OUTCOME_DECLINED`."""
-    counterparty: builtins.str
+    counterparty: _builtins.str
     """Selects transactions whose other party is this user (`bob`) or this account (`bob@HDFC`)."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """Selects transactions with exactly this end-to-end ID. The payer chooses that ID freely, so it need not be
     unique, and a match does not prove that a particular order was paid.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """Selects the approvals of one payment request, together with their refunds, capture, void or expiry. Pass the
     request's transaction ID. The merchant who created the request can pass its request ID instead.
     """
-    mandate_id: builtins.str
+    mandate_id: _builtins.str
     """Selects the approval that granted the mandate with this ID, the charges under the mandate, and any refund,
     capture, void or expiry of those transactions.
     """
-    @property
-    def kinds(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___TransactionKind.ValueType]:
+    @_builtins.property
+    def kinds(self) -> _containers.RepeatedScalarFieldContainer[Global___TransactionKind.ValueType]:
         """Selects transactions of any of these kinds. Only kinds that change an account are allowed."""
 
-    @property
-    def decided_from(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def decided_from(self) -> _timestamp_pb2.Timestamp:
         """Selects transactions that were committed or declined at or after this time."""
 
-    @property
-    def decided_before(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def decided_before(self) -> _timestamp_pb2.Timestamp:
         """Selects transactions that were committed or declined before this time."""
 
     def __init__(
         self,
         *,
-        kinds: collections.abc.Iterable[Global___TransactionKind.ValueType] | None = ...,
+        kinds: _abc.Iterable[Global___TransactionKind.ValueType] | None = ...,
         outcome: Global___Outcome.ValueType = ...,
-        counterparty: builtins.str = ...,
-        end_to_end_id: builtins.str = ...,
-        decided_from: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        decided_before: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        request_id: builtins.str = ...,
-        mandate_id: builtins.str = ...,
+        counterparty: _builtins.str = ...,
+        end_to_end_id: _builtins.str = ...,
+        decided_from: _timestamp_pb2.Timestamp | None = ...,
+        decided_before: _timestamp_pb2.Timestamp | None = ...,
+        request_id: _builtins.str = ...,
+        mandate_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decided_before", b"decided_before", "decided_from", b"decided_from"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counterparty", b"counterparty", "decided_before", b"decided_before", "decided_from", b"decided_from", "end_to_end_id", b"end_to_end_id", "kinds", b"kinds", "mandate_id", b"mandate_id", "outcome", b"outcome", "request_id", b"request_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["decided_before", b"decided_before", "decided_from", b"decided_from"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counterparty", b"counterparty", "decided_before", b"decided_before", "decided_from", b"decided_from", "end_to_end_id", b"end_to_end_id", "kinds", b"kinds", "mandate_id", b"mandate_id", "outcome", b"outcome", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PaymentFilter: typing_extensions.TypeAlias = PaymentFilter
+Global___PaymentFilter: _TypeAlias = PaymentFilter  # noqa: Y015
 
-@typing.final
-class ListPaymentsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListPaymentsResponse(_message.Message):
     """The response message of `ListPayments`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MerchantNamesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MerchantNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class PersonNamesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PersonNamesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PAYMENTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SEARCHED_BACK_TO_FIELD_NUMBER: builtins.int
-    MERCHANT_NAMES_FIELD_NUMBER: builtins.int
-    PERSON_NAMES_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    PAYMENTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SEARCHED_BACK_TO_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAMES_FIELD_NUMBER: _builtins.int
+    PERSON_NAMES_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page.
 
     Normally, every page except the last is full. However, if the filter sets two or more of `counterparty`,
     `end_to_end_id`, `request_id` and `mandate_id`, each call examines at most 2,500 transactions, and a
     `sale_search` runs for a limited time. A page can then be short or empty even though more pages follow.
     """
-    @property
-    def payments(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payment]:
+    @_builtins.property
+    def payments(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payment]:
         """The transactions on this page, newest first."""
 
-    @property
-    def searched_back_to(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def searched_back_to(self) -> _timestamp_pb2.Timestamp:
         """If a `sale_search` has a next page, the time of the oldest transaction that this page covers."""
 
-    @property
-    def merchant_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def merchant_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps the transaction ID of each transaction on this page to the current registered name of the merchant that
         is the other party. It is set only if the request sets `include_merchant_names`.
         """
 
-    @property
-    def person_names(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def person_names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps the transaction ID of each committed transaction on this page to the shortened display name of the other
         party, if that is a person who has one. It is set only if the request sets `include_person_names`.
         """
@@ -2131,74 +2260,81 @@ class ListPaymentsResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        payments: collections.abc.Iterable[Global___Payment] | None = ...,
-        next_page_token: builtins.str = ...,
-        searched_back_to: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        merchant_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        person_names: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        payments: _abc.Iterable[Global___Payment] | None = ...,
+        next_page_token: _builtins.str = ...,
+        searched_back_to: _timestamp_pb2.Timestamp | None = ...,
+        merchant_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        person_names: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["searched_back_to", b"searched_back_to"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["merchant_names", b"merchant_names", "next_page_token", b"next_page_token", "payments", b"payments", "person_names", b"person_names", "searched_back_to", b"searched_back_to"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["searched_back_to", b"searched_back_to"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["merchant_names", b"merchant_names", "next_page_token", b"next_page_token", "payments", b"payments", "person_names", b"person_names", "searched_back_to", b"searched_back_to"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPaymentsResponse: typing_extensions.TypeAlias = ListPaymentsResponse
+Global___ListPaymentsResponse: _TypeAlias = ListPaymentsResponse  # noqa: Y015
 
-@typing.final
-class GetBalanceRequest(google.protobuf.message.Message):
+@_typing.final
+class GetBalanceRequest(_message.Message):
     """The request message of `GetBalance`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    INCLUDE_DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    INCLUDE_TOP_UP_INSTRUCTIONS_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    INCLUDE_DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    INCLUDE_TOP_UP_INSTRUCTIONS_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank to query, such as `HDFC`. If it is empty, the gateway queries every bank at which the
     user has a registered account.
     """
-    user: builtins.str
+    user: _builtins.str
     """The user whose balances to return. A customer can leave it empty, and cannot specify another user. An auditor
     must set it.
     """
-    include_display_name: builtins.bool
+    include_display_name: _builtins.bool
     """If true, the response includes `display_name`. Only the web console may set it."""
-    include_top_up_instructions: builtins.bool
+    include_top_up_instructions: _builtins.bool
     """If true, the response includes `top_up_instructions`."""
     def _unary_response(self) -> GetBalanceResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        user: builtins.str = ...,
-        include_display_name: builtins.bool = ...,
-        include_top_up_instructions: builtins.bool = ...,
+        bank: _builtins.str = ...,
+        user: _builtins.str = ...,
+        include_display_name: _builtins.bool = ...,
+        include_top_up_instructions: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "include_top_up_instructions", b"include_top_up_instructions", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "include_top_up_instructions", b"include_top_up_instructions", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBalanceRequest: typing_extensions.TypeAlias = GetBalanceRequest
+Global___GetBalanceRequest: _TypeAlias = GetBalanceRequest  # noqa: Y015
 
-@typing.final
-class GetBalanceResponse(google.protobuf.message.Message):
+@_typing.final
+class GetBalanceResponse(_message.Message):
     """The response message of `GetBalance`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BALANCES_FIELD_NUMBER: builtins.int
-    UNAVAILABLE_BANKS_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    TOP_UP_INSTRUCTIONS_FIELD_NUMBER: builtins.int
-    display_name: builtins.str
+    BALANCES_FIELD_NUMBER: _builtins.int
+    UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    TOP_UP_INSTRUCTIONS_FIELD_NUMBER: _builtins.int
+    display_name: _builtins.str
     """The user's full display name, if the user has one and the request sets `include_display_name`."""
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Balance]:
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Balance]:
         """The balance of each of the user's accounts at the banks that responded."""
 
-    @property
-    def unavailable_banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unavailable_banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the banks that are unavailable. The user's accounts at these banks are missing from `balances`."""
 
-    @property
-    def top_up_instructions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TopUpInstructions]:
+    @_builtins.property
+    def top_up_instructions(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopUpInstructions]:
         """How to top up each of the active accounts in `balances`, if the request sets `include_top_up_instructions`.
         An account is missing if its bank has neither an IBAN nor a text.
         """
@@ -2206,138 +2342,158 @@ class GetBalanceResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        balances: collections.abc.Iterable[Global___Balance] | None = ...,
-        unavailable_banks: collections.abc.Iterable[builtins.str] | None = ...,
-        display_name: builtins.str = ...,
-        top_up_instructions: collections.abc.Iterable[Global___TopUpInstructions] | None = ...,
+        balances: _abc.Iterable[Global___Balance] | None = ...,
+        unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
+        display_name: _builtins.str = ...,
+        top_up_instructions: _abc.Iterable[Global___TopUpInstructions] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "display_name", b"display_name", "top_up_instructions", b"top_up_instructions", "unavailable_banks", b"unavailable_banks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "display_name", b"display_name", "top_up_instructions", b"top_up_instructions", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetBalanceResponse: typing_extensions.TypeAlias = GetBalanceResponse
+Global___GetBalanceResponse: _TypeAlias = GetBalanceResponse  # noqa: Y015
 
-@typing.final
-class TopUpInstructions(google.protobuf.message.Message):
+@_typing.final
+class TopUpInstructions(_message.Message):
     """How the owner of an account can add money to it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    ACCOUNT_HOLDER_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    ACCOUNT_HOLDER_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account, written `user@BANK`."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN to which the owner can send a bank transfer. It is empty if the bank takes no top-ups by transfer."""
-    account_holder: builtins.str
+    account_holder: _builtins.str
     """The name of the transfer's recipient. It is set together with `iban`."""
-    reference: builtins.str
+    reference: _builtins.str
     """The account's permanent creditor reference (ISO 11649), which the transfer must carry. It is set together
     with `iban`.
     """
-    text: builtins.str
+    text: _builtins.str
     """The operator's own explanation of how to top up, if there is one."""
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        iban: builtins.str = ...,
-        account_holder: builtins.str = ...,
-        reference: builtins.str = ...,
-        text: builtins.str = ...,
+        account: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        account_holder: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "account_holder", b"account_holder", "iban", b"iban", "reference", b"reference", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_holder", b"account_holder", "iban", b"iban", "reference", b"reference", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___TopUpInstructions: typing_extensions.TypeAlias = TopUpInstructions
+Global___TopUpInstructions: _TypeAlias = TopUpInstructions  # noqa: Y015
 
-@typing.final
-class Balance(google.protobuf.message.Message):
+@_typing.final
+class Balance(_message.Message):
     """The balance and status of one account."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    POSTED_MINOR_FIELD_NUMBER: builtins.int
-    HELD_MINOR_FIELD_NUMBER: builtins.int
-    AVAILABLE_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    RESERVED_MINOR_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    POSTED_MINOR_FIELD_NUMBER: _builtins.int
+    HELD_MINOR_FIELD_NUMBER: _builtins.int
+    AVAILABLE_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    RESERVED_MINOR_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account, written `user@BANK`."""
-    posted_minor: builtins.int
+    posted_minor: _builtins.int
     """The balance in the bank's ledger, in minor units (paise for INR). It includes money that is held or reserved."""
-    held_minor: builtins.int
+    held_minor: _builtins.int
     """The amount that is held for outgoing payments that are still in flight, in minor units."""
-    available_minor: builtins.int
+    available_minor: _builtins.int
     """The amount that the user can spend, in minor units. It equals `posted_minor` minus `held_minor` and
     `reserved_minor`.
     """
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the account, as an ISO 4217 code such as `INR`."""
-    reserved_minor: builtins.int
+    reserved_minor: _builtins.int
     """The amount that is reserved by open authorizations, in minor units."""
     status: Global___AccountStatus.ValueType
     """Whether the account is active, frozen or closed."""
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        posted_minor: builtins.int = ...,
-        held_minor: builtins.int = ...,
-        available_minor: builtins.int = ...,
-        currency: builtins.str = ...,
-        reserved_minor: builtins.int = ...,
+        account: _builtins.str = ...,
+        posted_minor: _builtins.int = ...,
+        held_minor: _builtins.int = ...,
+        available_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
+        reserved_minor: _builtins.int = ...,
         status: Global___AccountStatus.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor", "reserved_minor", b"reserved_minor", "status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "available_minor", b"available_minor", "currency", b"currency", "held_minor", b"held_minor", "posted_minor", b"posted_minor", "reserved_minor", b"reserved_minor", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Balance: typing_extensions.TypeAlias = Balance
+Global___Balance: _TypeAlias = Balance  # noqa: Y015
 
-@typing.final
-class LookUpPayeeRequest(google.protobuf.message.Message):
+@_typing.final
+class LookUpPayeeRequest(_message.Message):
     """The request message of `LookUpPayee`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account to look up, written as `user@BANK`."""
     def _unary_response(self) -> LookUpPayeeResponse: ...
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
+        account: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LookUpPayeeRequest: typing_extensions.TypeAlias = LookUpPayeeRequest
+Global___LookUpPayeeRequest: _TypeAlias = LookUpPayeeRequest  # noqa: Y015
 
-@typing.final
-class LookUpPayeeResponse(google.protobuf.message.Message):
+@_typing.final
+class LookUpPayeeResponse(_message.Message):
     """The response message of `LookUpPayee`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account in its canonical spelling."""
     kind: Global___PayeeKind.ValueType
     """The kind of owner. Show it separately from the name, so that a person cannot pose as a merchant."""
-    name: builtins.str
+    name: _builtins.str
     """A merchant's registered name, or a person's shortened display name, such as `Anna S.`. It is empty if the
     person has no display name or the account is unlisted.
     """
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
+        account: _builtins.str = ...,
         kind: Global___PayeeKind.ValueType = ...,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "kind", b"kind", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___LookUpPayeeResponse: typing_extensions.TypeAlias = LookUpPayeeResponse
+Global___LookUpPayeeResponse: _TypeAlias = LookUpPayeeResponse  # noqa: Y015

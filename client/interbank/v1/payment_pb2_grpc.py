@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/payment_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/payment_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PaymentServiceStub(object):
+class PaymentServiceStub:
     """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
     balances. The gateway serves it.
     """
@@ -103,7 +103,7 @@ class PaymentServiceStub(object):
                 _registered_method=True)
 
 
-class PaymentServiceServicer(object):
+class PaymentServiceServicer:
     """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
     balances. The gateway serves it.
     """
@@ -363,7 +363,7 @@ def add_PaymentServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PaymentService(object):
+class PaymentService:
     """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
     balances. The gateway serves it.
     """

@@ -58,354 +58,39 @@ not moved any money yet.
 declined payment that never reached a bank. A retry of that payment is then processed as a new payment.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.payment_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import payment_pb2 as _payment_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_PaymentServiceLoginType = typing_extensions.TypeVar(
-    '_PaymentServiceLoginType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LoginRequest,
-        interbank.v1.payment_pb2.LoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LoginRequest,
-        interbank.v1.payment_pb2.LoginResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LoginRequest,
-        interbank.v1.payment_pb2.LoginResponse,
-    ],
-)
 
-_PaymentServiceLogoutType = typing_extensions.TypeVar(
-    '_PaymentServiceLogoutType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LogoutRequest,
-        interbank.v1.payment_pb2.LogoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LogoutRequest,
-        interbank.v1.payment_pb2.LogoutResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LogoutRequest,
-        interbank.v1.payment_pb2.LogoutResponse,
-    ],
-)
-
-_PaymentServiceListSessionsType = typing_extensions.TypeVar(
-    '_PaymentServiceListSessionsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListSessionsRequest,
-        interbank.v1.payment_pb2.ListSessionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListSessionsRequest,
-        interbank.v1.payment_pb2.ListSessionsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListSessionsRequest,
-        interbank.v1.payment_pb2.ListSessionsResponse,
-    ],
-)
-
-_PaymentServicePayType = typing_extensions.TypeVar(
-    '_PaymentServicePayType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.PayRequest,
-        interbank.v1.payment_pb2.PayResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.PayRequest,
-        interbank.v1.payment_pb2.PayResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.PayRequest,
-        interbank.v1.payment_pb2.PayResponse,
-    ],
-)
-
-_PaymentServicePayManyType = typing_extensions.TypeVar(
-    '_PaymentServicePayManyType',
-    grpc.StreamStreamMultiCallable[
-        interbank.v1.payment_pb2.PayManyRequest,
-        interbank.v1.payment_pb2.PayManyResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.payment_pb2.PayManyRequest,
-        interbank.v1.payment_pb2.PayManyResponse,
-    ],
-    default=grpc.StreamStreamMultiCallable[
-        interbank.v1.payment_pb2.PayManyRequest,
-        interbank.v1.payment_pb2.PayManyResponse,
-    ],
-)
-
-_PaymentServiceRefundType = typing_extensions.TypeVar(
-    '_PaymentServiceRefundType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.RefundRequest,
-        interbank.v1.payment_pb2.RefundResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.RefundRequest,
-        interbank.v1.payment_pb2.RefundResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.RefundRequest,
-        interbank.v1.payment_pb2.RefundResponse,
-    ],
-)
-
-_PaymentServiceAuthorizeType = typing_extensions.TypeVar(
-    '_PaymentServiceAuthorizeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.AuthorizeRequest,
-        interbank.v1.payment_pb2.AuthorizeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.AuthorizeRequest,
-        interbank.v1.payment_pb2.AuthorizeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.AuthorizeRequest,
-        interbank.v1.payment_pb2.AuthorizeResponse,
-    ],
-)
-
-_PaymentServiceCaptureType = typing_extensions.TypeVar(
-    '_PaymentServiceCaptureType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.CaptureRequest,
-        interbank.v1.payment_pb2.CaptureResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.CaptureRequest,
-        interbank.v1.payment_pb2.CaptureResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.CaptureRequest,
-        interbank.v1.payment_pb2.CaptureResponse,
-    ],
-)
-
-_PaymentServiceVoidType = typing_extensions.TypeVar(
-    '_PaymentServiceVoidType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.VoidRequest,
-        interbank.v1.payment_pb2.VoidResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.VoidRequest,
-        interbank.v1.payment_pb2.VoidResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.VoidRequest,
-        interbank.v1.payment_pb2.VoidResponse,
-    ],
-)
-
-_PaymentServiceGetPaymentType = typing_extensions.TypeVar(
-    '_PaymentServiceGetPaymentType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetPaymentRequest,
-        interbank.v1.payment_pb2.GetPaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetPaymentRequest,
-        interbank.v1.payment_pb2.GetPaymentResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetPaymentRequest,
-        interbank.v1.payment_pb2.GetPaymentResponse,
-    ],
-)
-
-_PaymentServiceListPaymentsType = typing_extensions.TypeVar(
-    '_PaymentServiceListPaymentsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListPaymentsRequest,
-        interbank.v1.payment_pb2.ListPaymentsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListPaymentsRequest,
-        interbank.v1.payment_pb2.ListPaymentsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListPaymentsRequest,
-        interbank.v1.payment_pb2.ListPaymentsResponse,
-    ],
-)
-
-_PaymentServiceGetBalanceType = typing_extensions.TypeVar(
-    '_PaymentServiceGetBalanceType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetBalanceRequest,
-        interbank.v1.payment_pb2.GetBalanceResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetBalanceRequest,
-        interbank.v1.payment_pb2.GetBalanceResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetBalanceRequest,
-        interbank.v1.payment_pb2.GetBalanceResponse,
-    ],
-)
-
-_PaymentServiceLookUpPayeeType = typing_extensions.TypeVar(
-    '_PaymentServiceLookUpPayeeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LookUpPayeeRequest,
-        interbank.v1.payment_pb2.LookUpPayeeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LookUpPayeeRequest,
-        interbank.v1.payment_pb2.LookUpPayeeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LookUpPayeeRequest,
-        interbank.v1.payment_pb2.LookUpPayeeResponse,
-    ],
-)
-
-class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServiceLogoutType, _PaymentServiceListSessionsType, _PaymentServicePayType, _PaymentServicePayManyType, _PaymentServiceRefundType, _PaymentServiceAuthorizeType, _PaymentServiceCaptureType, _PaymentServiceVoidType, _PaymentServiceGetPaymentType, _PaymentServiceListPaymentsType, _PaymentServiceGetBalanceType, _PaymentServiceLookUpPayeeType]):
+class PaymentServiceStub:
     """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
     balances. The gateway serves it.
     """
 
-    @typing.overload
-    def __init__(self: PaymentServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.LoginRequest,
-            interbank.v1.payment_pb2.LoginResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.LogoutRequest,
-            interbank.v1.payment_pb2.LogoutResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.ListSessionsRequest,
-            interbank.v1.payment_pb2.ListSessionsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.PayRequest,
-            interbank.v1.payment_pb2.PayResponse,
-        ],
-        grpc.StreamStreamMultiCallable[
-            interbank.v1.payment_pb2.PayManyRequest,
-            interbank.v1.payment_pb2.PayManyResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.RefundRequest,
-            interbank.v1.payment_pb2.RefundResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.AuthorizeRequest,
-            interbank.v1.payment_pb2.AuthorizeResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.CaptureRequest,
-            interbank.v1.payment_pb2.CaptureResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.VoidRequest,
-            interbank.v1.payment_pb2.VoidResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.GetPaymentRequest,
-            interbank.v1.payment_pb2.GetPaymentResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.ListPaymentsRequest,
-            interbank.v1.payment_pb2.ListPaymentsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.GetBalanceRequest,
-            interbank.v1.payment_pb2.GetBalanceResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.LookUpPayeeRequest,
-            interbank.v1.payment_pb2.LookUpPayeeResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: PaymentServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.LoginRequest,
-            interbank.v1.payment_pb2.LoginResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.LogoutRequest,
-            interbank.v1.payment_pb2.LogoutResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.ListSessionsRequest,
-            interbank.v1.payment_pb2.ListSessionsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.PayRequest,
-            interbank.v1.payment_pb2.PayResponse,
-        ],
-        grpc.aio.StreamStreamMultiCallable[
-            interbank.v1.payment_pb2.PayManyRequest,
-            interbank.v1.payment_pb2.PayManyResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.RefundRequest,
-            interbank.v1.payment_pb2.RefundResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.AuthorizeRequest,
-            interbank.v1.payment_pb2.AuthorizeResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.CaptureRequest,
-            interbank.v1.payment_pb2.CaptureResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.VoidRequest,
-            interbank.v1.payment_pb2.VoidResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.GetPaymentRequest,
-            interbank.v1.payment_pb2.GetPaymentResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.ListPaymentsRequest,
-            interbank.v1.payment_pb2.ListPaymentsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.GetBalanceRequest,
-            interbank.v1.payment_pb2.GetBalanceResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_pb2.LookUpPayeeRequest,
-            interbank.v1.payment_pb2.LookUpPayeeResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Login: _PaymentServiceLoginType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PaymentServiceAsyncStub: ...
+    Login: _grpc.UnaryUnaryMultiCallable[_payment_pb2.LoginRequest, _payment_pb2.LoginResponse]
     """Starts a session by exchanging a user name and password for a token. The token is valid for at most one hour,
     and only with the client certificate that made this call. If `new_password` is set, the call also changes the
     password and revokes all other sessions of the user.
@@ -416,8 +101,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `INVALID_ARGUMENT`: a field is malformed, or the new password is not acceptable.
     - `RESOURCE_EXHAUSTED`: there have been too many failed logins. Retry after the delay in `RetryInfo`.
     """
-
-    Logout: _PaymentServiceLogoutType
+    Logout: _grpc.UnaryUnaryMultiCallable[_payment_pb2.LogoutRequest, _payment_pb2.LogoutResponse]
     """Revokes the calling session, another session of the same user, or all of the user's sessions.
 
     Errors:
@@ -425,13 +109,11 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `NOT_FOUND`: the user has no active session with the given `session_id`.
     - `PERMISSION_DENIED`: the call was made with an approval token, which can revoke only its own session.
     """
-
-    ListSessions: _PaymentServiceListSessionsType
+    ListSessions: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListSessionsRequest, _payment_pb2.ListSessionsResponse]
     """Lists the calling user's active sessions, newest first, and describes the user. A call with an approval token
     lists only that token's own session.
     """
-
-    Pay: _PaymentServicePayType
+    Pay: _grpc.UnaryUnaryMultiCallable[_payment_pb2.PayRequest, _payment_pb2.PayResponse]
     """Sends a payment from one of the caller's accounts, and responds when the payment has been committed or
     declined. The money moves at most once for each combination of user and `payment_id`: a retry of the same
     request returns the recorded outcome.
@@ -446,8 +128,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `RESOURCE_EXHAUSTED`: the caller exceeded its rate limit, or too many payments are in flight.
     - `UNAVAILABLE`: a bank or the gateway cannot process the payment now. Retry with the same `payment_id`.
     """
-
-    PayMany: _PaymentServicePayManyType
+    PayMany: _grpc.StreamStreamMultiCallable[_payment_pb2.PayManyRequest, _payment_pb2.PayManyResponse]
     """Sends many payments over one stream. Each payment is processed as by `Pay` and receives exactly one result,
     but the results can arrive in any order. An invalid payment does not affect the others.
 
@@ -459,8 +140,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     the code `RESOURCE_EXHAUSTED` and a delay in `retry_after_ms`. A session of a user who has a passkey is
     rejected with `PERMISSION_DENIED`; such a user must send batches with an API key.
     """
-
-    Refund: _PaymentServiceRefundType
+    Refund: _grpc.UnaryUnaryMultiCallable[_payment_pb2.RefundRequest, _payment_pb2.RefundResponse]
     """Returns all or part of a payment or a capture to its payer. Only the payee of the original transaction may
     refund it. The total of the refunds never exceeds the original amount.
 
@@ -469,15 +149,13 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `NOT_FOUND`: the original transaction does not exist, or the caller is not a party to it.
     - `PERMISSION_DENIED`: the caller is the payer of the original transaction, not its payee.
     """
-
-    Authorize: _PaymentServiceAuthorizeType
+    Authorize: _grpc.UnaryUnaryMultiCallable[_payment_pb2.AuthorizeRequest, _payment_pb2.AuthorizeResponse]
     """Reserves an amount in the caller's account for a payee, without moving any money. The payee can collect the
     money with `Capture` until the authorization expires, or release it with `Void`.
 
     The retry rules and status codes of `PaymentService.Pay` apply.
     """
-
-    Capture: _PaymentServiceCaptureType
+    Capture: _grpc.UnaryUnaryMultiCallable[_payment_pb2.CaptureRequest, _payment_pb2.CaptureResponse]
     """Completes an authorization by paying all or part of the reserved amount to the payee and releasing the
     remainder. Only the payee may capture an authorization. If the capture is declined, the authorization is
     unchanged.
@@ -487,8 +165,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `NOT_FOUND`: the authorization does not exist, or the caller is not a party to it.
     - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
     """
-
-    Void: _PaymentServiceVoidType
+    Void: _grpc.UnaryUnaryMultiCallable[_payment_pb2.VoidRequest, _payment_pb2.VoidResponse]
     """Cancels an authorization and releases the whole reserved amount. Only the payee may void an authorization.
 
     The retry rules and status codes of `PaymentService.Pay` apply. In addition:
@@ -496,8 +173,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `NOT_FOUND`: the authorization does not exist, or the caller is not a party to it.
     - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
     """
-
-    GetPayment: _PaymentServiceGetPaymentType
+    GetPayment: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]
     """Returns one transaction that the calling user ordered, sent or received. An auditor can read the transactions
     of any user.
 
@@ -509,8 +185,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `PERMISSION_DENIED`: a customer specified another user.
     - `UNAVAILABLE`: the transaction was not found, but the gateway's records may be incomplete. Retry later.
     """
-
-    ListPayments: _PaymentServiceListPaymentsType
+    ListPayments: _grpc.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]
     """Returns a page of the calling user's committed and declined transactions, newest first. Transactions that are
     still in flight are not listed. An auditor can list the transactions of any user.
 
@@ -520,8 +195,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
     - `NOT_FOUND`: the filter contains a request ID that does not belong to any of the user's payment requests.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    GetBalance: _PaymentServiceGetBalanceType
+    GetBalance: _grpc.UnaryUnaryMultiCallable[_payment_pb2.GetBalanceRequest, _payment_pb2.GetBalanceResponse]
     """Returns the calling user's balance at one bank, or at all of the user's banks. An auditor can read the
     balances of any user.
 
@@ -532,8 +206,7 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
       lists such banks in `unavailable_banks`.
     - `PERMISSION_DENIED`: a customer specified another user.
     """
-
-    LookUpPayee: _PaymentServiceLookUpPayeeType
+    LookUpPayee: _grpc.UnaryUnaryMultiCallable[_payment_pb2.LookUpPayeeRequest, _payment_pb2.LookUpPayeeResponse]
     """Returns the name of an account's owner, so that a payer can check the account before paying. The gateway
     answers from its registry without asking a bank, so the response does not promise that a payment will succeed.
 
@@ -545,72 +218,152 @@ class PaymentServiceStub(typing.Generic[_PaymentServiceLoginType, _PaymentServic
       Retry after the delay in `RetryInfo`. This limit never prevents the lookup of a merchant.
     """
 
-PaymentServiceAsyncStub: typing_extensions.TypeAlias = PaymentServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LoginRequest,
-        interbank.v1.payment_pb2.LoginResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LogoutRequest,
-        interbank.v1.payment_pb2.LogoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListSessionsRequest,
-        interbank.v1.payment_pb2.ListSessionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.PayRequest,
-        interbank.v1.payment_pb2.PayResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.payment_pb2.PayManyRequest,
-        interbank.v1.payment_pb2.PayManyResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.RefundRequest,
-        interbank.v1.payment_pb2.RefundResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.AuthorizeRequest,
-        interbank.v1.payment_pb2.AuthorizeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.CaptureRequest,
-        interbank.v1.payment_pb2.CaptureResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.VoidRequest,
-        interbank.v1.payment_pb2.VoidResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetPaymentRequest,
-        interbank.v1.payment_pb2.GetPaymentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.ListPaymentsRequest,
-        interbank.v1.payment_pb2.ListPaymentsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.GetBalanceRequest,
-        interbank.v1.payment_pb2.GetBalanceResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_pb2.LookUpPayeeRequest,
-        interbank.v1.payment_pb2.LookUpPayeeResponse,
-    ],
-]
-
-class PaymentServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class PaymentServiceAsyncStub(PaymentServiceStub):
     """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
     balances. The gateway serves it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Login: _aio.UnaryUnaryMultiCallable[_payment_pb2.LoginRequest, _payment_pb2.LoginResponse]  # type: ignore[assignment]
+    """Starts a session by exchanging a user name and password for a token. The token is valid for at most one hour,
+    and only with the client certificate that made this call. If `new_password` is set, the call also changes the
+    password and revokes all other sessions of the user.
+
+    Errors:
+
+    - `UNAUTHENTICATED`: the user name or the password is wrong.
+    - `INVALID_ARGUMENT`: a field is malformed, or the new password is not acceptable.
+    - `RESOURCE_EXHAUSTED`: there have been too many failed logins. Retry after the delay in `RetryInfo`.
+    """
+    Logout: _aio.UnaryUnaryMultiCallable[_payment_pb2.LogoutRequest, _payment_pb2.LogoutResponse]  # type: ignore[assignment]
+    """Revokes the calling session, another session of the same user, or all of the user's sessions.
+
+    Errors:
+
+    - `NOT_FOUND`: the user has no active session with the given `session_id`.
+    - `PERMISSION_DENIED`: the call was made with an approval token, which can revoke only its own session.
+    """
+    ListSessions: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListSessionsRequest, _payment_pb2.ListSessionsResponse]  # type: ignore[assignment]
+    """Lists the calling user's active sessions, newest first, and describes the user. A call with an approval token
+    lists only that token's own session.
+    """
+    Pay: _aio.UnaryUnaryMultiCallable[_payment_pb2.PayRequest, _payment_pb2.PayResponse]  # type: ignore[assignment]
+    """Sends a payment from one of the caller's accounts, and responds when the payment has been committed or
+    declined. The money moves at most once for each combination of user and `payment_id`: a retry of the same
+    request returns the recorded outcome.
+
+    The introduction to `payment.proto` explains when to retry. The most common errors are:
+
+    - `INVALID_ARGUMENT`: a field is invalid.
+    - `PERMISSION_DENIED`: `payer_account` belongs to another user.
+    - `NOT_FOUND`: one of the banks does not exist.
+    - `FAILED_PRECONDITION`: the `payment_id` was already used for a different request. The error reports the
+      field that differs.
+    - `RESOURCE_EXHAUSTED`: the caller exceeded its rate limit, or too many payments are in flight.
+    - `UNAVAILABLE`: a bank or the gateway cannot process the payment now. Retry with the same `payment_id`.
+    """
+    PayMany: _aio.StreamStreamMultiCallable[_payment_pb2.PayManyRequest, _payment_pb2.PayManyResponse]  # type: ignore[assignment]
+    """Sends many payments over one stream. Each payment is processed as by `Pay` and receives exactly one result,
+    but the results can arrive in any order. An invalid payment does not affect the others.
+
+    The stream ends when the client has closed its side and every payment has a result. If the stream ends
+    earlier, with any status code, the outcome of each payment without a result is unknown, so retry those
+    payments.
+
+    Each payment counts towards the client's rate limit. The result of a payment that exceeds the limit contains
+    the code `RESOURCE_EXHAUSTED` and a delay in `retry_after_ms`. A session of a user who has a passkey is
+    rejected with `PERMISSION_DENIED`; such a user must send batches with an API key.
+    """
+    Refund: _aio.UnaryUnaryMultiCallable[_payment_pb2.RefundRequest, _payment_pb2.RefundResponse]  # type: ignore[assignment]
+    """Returns all or part of a payment or a capture to its payer. Only the payee of the original transaction may
+    refund it. The total of the refunds never exceeds the original amount.
+
+    The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+    - `NOT_FOUND`: the original transaction does not exist, or the caller is not a party to it.
+    - `PERMISSION_DENIED`: the caller is the payer of the original transaction, not its payee.
+    """
+    Authorize: _aio.UnaryUnaryMultiCallable[_payment_pb2.AuthorizeRequest, _payment_pb2.AuthorizeResponse]  # type: ignore[assignment]
+    """Reserves an amount in the caller's account for a payee, without moving any money. The payee can collect the
+    money with `Capture` until the authorization expires, or release it with `Void`.
+
+    The retry rules and status codes of `PaymentService.Pay` apply.
+    """
+    Capture: _aio.UnaryUnaryMultiCallable[_payment_pb2.CaptureRequest, _payment_pb2.CaptureResponse]  # type: ignore[assignment]
+    """Completes an authorization by paying all or part of the reserved amount to the payee and releasing the
+    remainder. Only the payee may capture an authorization. If the capture is declined, the authorization is
+    unchanged.
+
+    The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+    - `NOT_FOUND`: the authorization does not exist, or the caller is not a party to it.
+    - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
+    """
+    Void: _aio.UnaryUnaryMultiCallable[_payment_pb2.VoidRequest, _payment_pb2.VoidResponse]  # type: ignore[assignment]
+    """Cancels an authorization and releases the whole reserved amount. Only the payee may void an authorization.
+
+    The retry rules and status codes of `PaymentService.Pay` apply. In addition:
+
+    - `NOT_FOUND`: the authorization does not exist, or the caller is not a party to it.
+    - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
+    """
+    GetPayment: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetPaymentRequest, _payment_pb2.GetPaymentResponse]  # type: ignore[assignment]
+    """Returns one transaction that the calling user ordered, sent or received. An auditor can read the transactions
+    of any user.
+
+    Errors:
+
+    - `NOT_FOUND`: the gateway has not received such a transaction. A request that is still on its way may create
+      it later.
+    - `INVALID_ARGUMENT`: the ID is malformed, or is a bare payment ID that matches several transactions.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    - `UNAVAILABLE`: the transaction was not found, but the gateway's records may be incomplete. Retry later.
+    """
+    ListPayments: _aio.UnaryUnaryMultiCallable[_payment_pb2.ListPaymentsRequest, _payment_pb2.ListPaymentsResponse]  # type: ignore[assignment]
+    """Returns a page of the calling user's committed and declined transactions, newest first. Transactions that are
+    still in flight are not listed. An auditor can list the transactions of any user.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the filter or the page token is invalid.
+    - `NOT_FOUND`: the filter contains a request ID that does not belong to any of the user's payment requests.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    GetBalance: _aio.UnaryUnaryMultiCallable[_payment_pb2.GetBalanceRequest, _payment_pb2.GetBalanceResponse]  # type: ignore[assignment]
+    """Returns the calling user's balance at one bank, or at all of the user's banks. An auditor can read the
+    balances of any user.
+
+    Errors:
+
+    - `NOT_FOUND`: the specified bank does not exist, or the user has no account there.
+    - `UNAVAILABLE`: the specified bank is unavailable. If the request specifies no bank, the call succeeds and
+      lists such banks in `unavailable_banks`.
+    - `PERMISSION_DENIED`: a customer specified another user.
+    """
+    LookUpPayee: _aio.UnaryUnaryMultiCallable[_payment_pb2.LookUpPayeeRequest, _payment_pb2.LookUpPayeeResponse]  # type: ignore[assignment]
+    """Returns the name of an account's owner, so that a payer can check the account before paying. The gateway
+    answers from its registry without asking a bank, so the response does not promise that a payment will succeed.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the account is malformed.
+    - `NOT_FOUND`: the bank does not exist.
+    - `RESOURCE_EXHAUSTED` with the reason `TOO_MANY_LOOKUPS`: the user has looked up too many different accounts.
+      Retry after the delay in `RetryInfo`. This limit never prevents the lookup of a merchant.
+    """
+
+class PaymentServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets a user log in, send and refund payments, reserve money with authorizations, and read transactions and
+    balances. The gateway serves it.
+    """
+
+    @_abc_1.abstractmethod
     def Login(
         self,
-        request: interbank.v1.payment_pb2.LoginRequest,
+        request: _payment_pb2.LoginRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.LoginResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.LoginResponse]]:
+    ) -> _typing.Union[_payment_pb2.LoginResponse, _abc.Awaitable[_payment_pb2.LoginResponse]]:
         """Starts a session by exchanging a user name and password for a token. The token is valid for at most one hour,
         and only with the client certificate that made this call. If `new_password` is set, the call also changes the
         password and revokes all other sessions of the user.
@@ -622,12 +375,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `RESOURCE_EXHAUSTED`: there have been too many failed logins. Retry after the delay in `RetryInfo`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Logout(
         self,
-        request: interbank.v1.payment_pb2.LogoutRequest,
+        request: _payment_pb2.LogoutRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.LogoutResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.LogoutResponse]]:
+    ) -> _typing.Union[_payment_pb2.LogoutResponse, _abc.Awaitable[_payment_pb2.LogoutResponse]]:
         """Revokes the calling session, another session of the same user, or all of the user's sessions.
 
         Errors:
@@ -636,22 +389,22 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the call was made with an approval token, which can revoke only its own session.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListSessions(
         self,
-        request: interbank.v1.payment_pb2.ListSessionsRequest,
+        request: _payment_pb2.ListSessionsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.ListSessionsResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.ListSessionsResponse]]:
+    ) -> _typing.Union[_payment_pb2.ListSessionsResponse, _abc.Awaitable[_payment_pb2.ListSessionsResponse]]:
         """Lists the calling user's active sessions, newest first, and describes the user. A call with an approval token
         lists only that token's own session.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Pay(
         self,
-        request: interbank.v1.payment_pb2.PayRequest,
+        request: _payment_pb2.PayRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.PayResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.PayResponse]]:
+    ) -> _typing.Union[_payment_pb2.PayResponse, _abc.Awaitable[_payment_pb2.PayResponse]]:
         """Sends a payment from one of the caller's accounts, and responds when the payment has been committed or
         declined. The money moves at most once for each combination of user and `payment_id`: a retry of the same
         request returns the recorded outcome.
@@ -667,12 +420,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank or the gateway cannot process the payment now. Retry with the same `payment_id`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PayMany(
         self,
-        request_iterator: _MaybeAsyncIterator[interbank.v1.payment_pb2.PayManyRequest],
+        request_iterator: _MaybeAsyncIterator[_payment_pb2.PayManyRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.payment_pb2.PayManyResponse], collections.abc.AsyncIterator[interbank.v1.payment_pb2.PayManyResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_payment_pb2.PayManyResponse], _abc.AsyncIterator[_payment_pb2.PayManyResponse]]:
         """Sends many payments over one stream. Each payment is processed as by `Pay` and receives exactly one result,
         but the results can arrive in any order. An invalid payment does not affect the others.
 
@@ -685,12 +438,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         rejected with `PERMISSION_DENIED`; such a user must send batches with an API key.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Refund(
         self,
-        request: interbank.v1.payment_pb2.RefundRequest,
+        request: _payment_pb2.RefundRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.RefundResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.RefundResponse]]:
+    ) -> _typing.Union[_payment_pb2.RefundResponse, _abc.Awaitable[_payment_pb2.RefundResponse]]:
         """Returns all or part of a payment or a capture to its payer. Only the payee of the original transaction may
         refund it. The total of the refunds never exceeds the original amount.
 
@@ -700,24 +453,24 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the caller is the payer of the original transaction, not its payee.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Authorize(
         self,
-        request: interbank.v1.payment_pb2.AuthorizeRequest,
+        request: _payment_pb2.AuthorizeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.AuthorizeResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.AuthorizeResponse]]:
+    ) -> _typing.Union[_payment_pb2.AuthorizeResponse, _abc.Awaitable[_payment_pb2.AuthorizeResponse]]:
         """Reserves an amount in the caller's account for a payee, without moving any money. The payee can collect the
         money with `Capture` until the authorization expires, or release it with `Void`.
 
         The retry rules and status codes of `PaymentService.Pay` apply.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Capture(
         self,
-        request: interbank.v1.payment_pb2.CaptureRequest,
+        request: _payment_pb2.CaptureRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.CaptureResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.CaptureResponse]]:
+    ) -> _typing.Union[_payment_pb2.CaptureResponse, _abc.Awaitable[_payment_pb2.CaptureResponse]]:
         """Completes an authorization by paying all or part of the reserved amount to the payee and releasing the
         remainder. Only the payee may capture an authorization. If the capture is declined, the authorization is
         unchanged.
@@ -728,12 +481,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Void(
         self,
-        request: interbank.v1.payment_pb2.VoidRequest,
+        request: _payment_pb2.VoidRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.VoidResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.VoidResponse]]:
+    ) -> _typing.Union[_payment_pb2.VoidResponse, _abc.Awaitable[_payment_pb2.VoidResponse]]:
         """Cancels an authorization and releases the whole reserved amount. Only the payee may void an authorization.
 
         The retry rules and status codes of `PaymentService.Pay` apply. In addition:
@@ -742,12 +495,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the caller is the payer of the authorization, not its payee.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetPayment(
         self,
-        request: interbank.v1.payment_pb2.GetPaymentRequest,
+        request: _payment_pb2.GetPaymentRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.GetPaymentResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.GetPaymentResponse]]:
+    ) -> _typing.Union[_payment_pb2.GetPaymentResponse, _abc.Awaitable[_payment_pb2.GetPaymentResponse]]:
         """Returns one transaction that the calling user ordered, sent or received. An auditor can read the transactions
         of any user.
 
@@ -760,12 +513,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the transaction was not found, but the gateway's records may be incomplete. Retry later.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListPayments(
         self,
-        request: interbank.v1.payment_pb2.ListPaymentsRequest,
+        request: _payment_pb2.ListPaymentsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.ListPaymentsResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.ListPaymentsResponse]]:
+    ) -> _typing.Union[_payment_pb2.ListPaymentsResponse, _abc.Awaitable[_payment_pb2.ListPaymentsResponse]]:
         """Returns a page of the calling user's committed and declined transactions, newest first. Transactions that are
         still in flight are not listed. An auditor can list the transactions of any user.
 
@@ -776,12 +529,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetBalance(
         self,
-        request: interbank.v1.payment_pb2.GetBalanceRequest,
+        request: _payment_pb2.GetBalanceRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.GetBalanceResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.GetBalanceResponse]]:
+    ) -> _typing.Union[_payment_pb2.GetBalanceResponse, _abc.Awaitable[_payment_pb2.GetBalanceResponse]]:
         """Returns the calling user's balance at one bank, or at all of the user's banks. An auditor can read the
         balances of any user.
 
@@ -793,12 +546,12 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: a customer specified another user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def LookUpPayee(
         self,
-        request: interbank.v1.payment_pb2.LookUpPayeeRequest,
+        request: _payment_pb2.LookUpPayeeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_pb2.LookUpPayeeResponse, collections.abc.Awaitable[interbank.v1.payment_pb2.LookUpPayeeResponse]]:
+    ) -> _typing.Union[_payment_pb2.LookUpPayeeResponse, _abc.Awaitable[_payment_pb2.LookUpPayeeResponse]]:
         """Returns the name of an account's owner, so that a payer can check the account before paying. The gateway
         answers from its registry without asking a bank, so the response does not promise that a payment will succeed.
 
@@ -810,4 +563,4 @@ class PaymentServiceServicer(metaclass=abc.ABCMeta):
           Retry after the delay in `RetryInfo`. This limit never prevents the lookup of a merchant.
         """
 
-def add_PaymentServiceServicer_to_server(servicer: PaymentServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PaymentServiceServicer_to_server(servicer: PaymentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -7,29 +7,29 @@ The banks request and answer them through `MemberBankService`. This file has the
 the operator's calls. A real bank's reversal in an imported statement is not such a recall.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _PaymentRecallReason:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PaymentRecallReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PaymentRecallReason.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PaymentRecallReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PaymentRecallReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYMENT_RECALL_REASON_UNSPECIFIED: _PaymentRecallReason.ValueType  # 0
     """Not a valid reason."""
     PAYMENT_RECALL_REASON_DUPLICATE: _PaymentRecallReason.ValueType  # 1
@@ -54,14 +54,14 @@ PAYMENT_RECALL_REASON_WRONG_AMOUNT: PaymentRecallReason.ValueType  # 3
 """The payment has the wrong amount."""
 PAYMENT_RECALL_REASON_FRAUD: PaymentRecallReason.ValueType  # 4
 """The payer did not order the payment, or was deceived."""
-Global___PaymentRecallReason: typing_extensions.TypeAlias = PaymentRecallReason
+Global___PaymentRecallReason: _TypeAlias = PaymentRecallReason  # noqa: Y015
 
 class _PaymentRecallState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PaymentRecallStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PaymentRecallState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PaymentRecallStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PaymentRecallState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYMENT_RECALL_STATE_UNSPECIFIED: _PaymentRecallState.ValueType  # 0
     """Never returned."""
     PAYMENT_RECALL_STATE_OPEN: _PaymentRecallState.ValueType  # 1
@@ -98,204 +98,219 @@ PAYMENT_RECALL_STATE_EXPIRED: PaymentRecallState.ValueType  # 6
 """It was not answered in time."""
 PAYMENT_RECALL_STATE_REFUNDED: PaymentRecallState.ValueType  # 7
 """Other refunds or reversals have returned the whole payment."""
-Global___PaymentRecallState: typing_extensions.TypeAlias = PaymentRecallState
+Global___PaymentRecallState: _TypeAlias = PaymentRecallState  # noqa: Y015
 
-@typing.final
-class PaymentRecall(google.protobuf.message.Message):
+@_typing.final
+class PaymentRecall(_message.Message):
     """A recall, and its answer. All amounts are in minor units (paise for INR)."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    PAYER_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAYEE_ACCOUNT_FIELD_NUMBER: builtins.int
-    PAID_MINOR_FIELD_NUMBER: builtins.int
-    REFUNDABLE_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    NOTE_FIELD_NUMBER: builtins.int
-    REQUESTED_AT_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    ANSWERED_AT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    NEEDS_OPERATOR_FIELD_NUMBER: builtins.int
-    REFUSAL_FIELD_NUMBER: builtins.int
-    OPERATOR_FIELD_NUMBER: builtins.int
-    REVERSAL_TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    DECLINE_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    PAYER_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAYEE_ACCOUNT_FIELD_NUMBER: _builtins.int
+    PAID_MINOR_FIELD_NUMBER: _builtins.int
+    REFUNDABLE_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    REQUESTED_AT_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    ANSWERED_AT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    NEEDS_OPERATOR_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    OPERATOR_FIELD_NUMBER: _builtins.int
+    REVERSAL_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    DECLINE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the recall, which begins with `rcl_`."""
     state: Global___PaymentRecallState.ValueType
     """What has become of the recall."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """The transaction ID of the recalled payment."""
-    payer_account: builtins.str
+    payer_account: _builtins.str
     """The payment's payer, as `user@BANK`. That bank has requested the recall."""
-    payee_account: builtins.str
+    payee_account: _builtins.str
     """The payment's payee, as `user@BANK`. That bank answers the recall."""
-    paid_minor: builtins.int
+    paid_minor: _builtins.int
     """The amount of the payment."""
-    refundable_minor: builtins.int
+    refundable_minor: _builtins.int
     """The part of the payment that has not been refunded or reversed so far."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of all amounts, as an ISO 4217 code."""
     reason: Global___PaymentRecallReason.ValueType
     """Why the payment is recalled."""
-    note: builtins.str
+    note: _builtins.str
     """What the payer's bank has added to the reason."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount that an accepted recall would return now, or that a returned one has returned. Otherwise it is 0."""
-    needs_operator: builtins.bool
+    needs_operator: _builtins.bool
     """True if the acceptance takes effect only when an operator confirms it. An accepted recall without this flag
     was interrupted: the bank repeats its acceptance, or an operator confirms it.
     """
-    refusal: builtins.str
+    refusal: _builtins.str
     """Why the payee's bank has refused the recall, or why an operator has rejected its acceptance."""
-    operator: builtins.str
+    operator: _builtins.str
     """The operator who has confirmed a returned recall, or has rejected its acceptance."""
-    reversal_transaction_id: builtins.str
+    reversal_transaction_id: _builtins.str
     """The transaction ID of the reversal, once it has committed."""
-    decline: builtins.str
+    decline: _builtins.str
     """Why the last reversal of a waiting recall was declined, in words. The payer's bank does not receive this."""
-    @property
-    def requested_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def requested_at(self) -> _timestamp_pb2.Timestamp:
         """When the recall was requested."""
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """When the recall expires, unless it has been answered."""
 
-    @property
-    def answered_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def answered_at(self) -> _timestamp_pb2.Timestamp:
         """When the payee's bank answered, if it has."""
 
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
         state: Global___PaymentRecallState.ValueType = ...,
-        transaction_id: builtins.str = ...,
-        payer_account: builtins.str = ...,
-        payee_account: builtins.str = ...,
-        paid_minor: builtins.int = ...,
-        refundable_minor: builtins.int = ...,
-        currency: builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        payer_account: _builtins.str = ...,
+        payee_account: _builtins.str = ...,
+        paid_minor: _builtins.int = ...,
+        refundable_minor: _builtins.int = ...,
+        currency: _builtins.str = ...,
         reason: Global___PaymentRecallReason.ValueType = ...,
-        note: builtins.str = ...,
-        requested_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        answered_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        amount_minor: builtins.int = ...,
-        needs_operator: builtins.bool = ...,
-        refusal: builtins.str = ...,
-        operator: builtins.str = ...,
-        reversal_transaction_id: builtins.str = ...,
-        decline: builtins.str = ...,
+        note: _builtins.str = ...,
+        requested_at: _timestamp_pb2.Timestamp | None = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        answered_at: _timestamp_pb2.Timestamp | None = ...,
+        amount_minor: _builtins.int = ...,
+        needs_operator: _builtins.bool = ...,
+        refusal: _builtins.str = ...,
+        operator: _builtins.str = ...,
+        reversal_transaction_id: _builtins.str = ...,
+        decline: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["answered_at", b"answered_at", "expires_at", b"expires_at", "requested_at", b"requested_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "answered_at", b"answered_at", "currency", b"currency", "decline", b"decline", "expires_at", b"expires_at", "id", b"id", "needs_operator", b"needs_operator", "note", b"note", "operator", b"operator", "paid_minor", b"paid_minor", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "refundable_minor", b"refundable_minor", "refusal", b"refusal", "requested_at", b"requested_at", "reversal_transaction_id", b"reversal_transaction_id", "state", b"state", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answered_at", b"answered_at", "expires_at", b"expires_at", "requested_at", b"requested_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "answered_at", b"answered_at", "currency", b"currency", "decline", b"decline", "expires_at", b"expires_at", "id", b"id", "needs_operator", b"needs_operator", "note", b"note", "operator", b"operator", "paid_minor", b"paid_minor", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "refundable_minor", b"refundable_minor", "refusal", b"refusal", "requested_at", b"requested_at", "reversal_transaction_id", b"reversal_transaction_id", "state", b"state", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PaymentRecall: typing_extensions.TypeAlias = PaymentRecall
+Global___PaymentRecall: _TypeAlias = PaymentRecall  # noqa: Y015
 
-@typing.final
-class ListPaymentRecallsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListPaymentRecallsRequest(_message.Message):
     """The request message of `ListPaymentRecalls`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WAITING_ONLY_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    RECALL_ID_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    waiting_only: builtins.bool
+    WAITING_ONLY_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    RECALL_ID_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    waiting_only: _builtins.bool
     """True to return only the recalls that are open or accepted. A page can then be empty although more follow."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """If set, only the recalls of the payment with this transaction ID are returned."""
-    recall_id: builtins.str
+    recall_id: _builtins.str
     """If set, only the recall with this ID is returned."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page, or empty for the first page."""
     def _unary_response(self) -> ListPaymentRecallsResponse: ...
     def _paged_response(self) -> ListPaymentRecallsResponse: ...
     def __init__(
         self,
         *,
-        waiting_only: builtins.bool = ...,
-        transaction_id: builtins.str = ...,
-        recall_id: builtins.str = ...,
-        page_token: builtins.str = ...,
+        waiting_only: _builtins.bool = ...,
+        transaction_id: _builtins.str = ...,
+        recall_id: _builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_token", b"page_token", "recall_id", b"recall_id", "transaction_id", b"transaction_id", "waiting_only", b"waiting_only"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_token", b"page_token", "recall_id", b"recall_id", "transaction_id", b"transaction_id", "waiting_only", b"waiting_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPaymentRecallsRequest: typing_extensions.TypeAlias = ListPaymentRecallsRequest
+Global___ListPaymentRecallsRequest: _TypeAlias = ListPaymentRecallsRequest  # noqa: Y015
 
-@typing.final
-class ListPaymentRecallsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListPaymentRecallsResponse(_message.Message):
     """The response message of `ListPaymentRecalls`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALLS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    RECALLS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. It is empty on the last page."""
-    @property
-    def recalls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PaymentRecall]:
+    @_builtins.property
+    def recalls(self) -> _containers.RepeatedCompositeFieldContainer[Global___PaymentRecall]:
         """Up to 200 recalls."""
 
     def __init__(
         self,
         *,
-        recalls: collections.abc.Iterable[Global___PaymentRecall] | None = ...,
-        next_page_token: builtins.str = ...,
+        recalls: _abc.Iterable[Global___PaymentRecall] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "recalls", b"recalls"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "recalls", b"recalls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPaymentRecallsResponse: typing_extensions.TypeAlias = ListPaymentRecallsResponse
+Global___ListPaymentRecallsResponse: _TypeAlias = ListPaymentRecallsResponse  # noqa: Y015
 
-@typing.final
-class ConfirmPaymentRecallRequest(google.protobuf.message.Message):
+@_typing.final
+class ConfirmPaymentRecallRequest(_message.Message):
     """The request message of `ConfirmPaymentRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_ID_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    recall_id: builtins.str
+    RECALL_ID_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    recall_id: _builtins.str
     """The ID of the recall. Required."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The `amount_minor` of the recall as the operator has seen it. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who confirms. It is required with the operator's certificate. In a call with a
     session token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, for the audit log: up to 140 characters on one line. Required."""
     def _unary_response(self) -> ConfirmPaymentRecallResponse: ...
     def __init__(
         self,
         *,
-        recall_id: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        recall_id: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "amount_minor", b"amount_minor", "reason", b"reason", "recall_id", b"recall_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "amount_minor", b"amount_minor", "reason", b"reason", "recall_id", b"recall_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmPaymentRecallRequest: typing_extensions.TypeAlias = ConfirmPaymentRecallRequest
+Global___ConfirmPaymentRecallRequest: _TypeAlias = ConfirmPaymentRecallRequest  # noqa: Y015
 
-@typing.final
-class ConfirmPaymentRecallResponse(google.protobuf.message.Message):
+@_typing.final
+class ConfirmPaymentRecallResponse(_message.Message):
     """The response message of `ConfirmPaymentRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_FIELD_NUMBER: builtins.int
-    @property
+    RECALL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def recall(self) -> Global___PaymentRecall:
         """The recall. Its state is `PAYMENT_RECALL_STATE_RETURNED` unless the reversal was declined."""
 
@@ -304,46 +319,53 @@ class ConfirmPaymentRecallResponse(google.protobuf.message.Message):
         *,
         recall: Global___PaymentRecall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmPaymentRecallResponse: typing_extensions.TypeAlias = ConfirmPaymentRecallResponse
+Global___ConfirmPaymentRecallResponse: _TypeAlias = ConfirmPaymentRecallResponse  # noqa: Y015
 
-@typing.final
-class RejectPaymentRecallRequest(google.protobuf.message.Message):
+@_typing.final
+class RejectPaymentRecallRequest(_message.Message):
     """The request message of `RejectPaymentRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    recall_id: builtins.str
+    RECALL_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    recall_id: _builtins.str
     """The ID of the recall. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who rejects the acceptance, as in `ConfirmPaymentRecallRequest`."""
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, which both banks see: up to 140 characters on one line. Required."""
     def _unary_response(self) -> RejectPaymentRecallResponse: ...
     def __init__(
         self,
         *,
-        recall_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        recall_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "reason", b"reason", "recall_id", b"recall_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "reason", b"reason", "recall_id", b"recall_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RejectPaymentRecallRequest: typing_extensions.TypeAlias = RejectPaymentRecallRequest
+Global___RejectPaymentRecallRequest: _TypeAlias = RejectPaymentRecallRequest  # noqa: Y015
 
-@typing.final
-class RejectPaymentRecallResponse(google.protobuf.message.Message):
+@_typing.final
+class RejectPaymentRecallResponse(_message.Message):
     """The response message of `RejectPaymentRecall`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECALL_FIELD_NUMBER: builtins.int
-    @property
+    RECALL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def recall(self) -> Global___PaymentRecall:
         """The recall."""
 
@@ -352,7 +374,10 @@ class RejectPaymentRecallResponse(google.protobuf.message.Message):
         *,
         recall: Global___PaymentRecall | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recall", b"recall"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["recall", b"recall"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["recall", b"recall"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RejectPaymentRecallResponse: typing_extensions.TypeAlias = RejectPaymentRecallResponse
+Global___RejectPaymentRecallResponse: _TypeAlias = RejectPaymentRecallResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import payment_recall_pb2 as interbank_dot_v1_dot_payment__recall__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/payment_recall_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/payment_recall_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PaymentRecallServiceStub(object):
+class PaymentRecallServiceStub:
     """Lets operators see the recalls of all banks, and decide on the acceptances that wait for them. The gateway
     serves it.
     """
@@ -53,7 +53,7 @@ class PaymentRecallServiceStub(object):
                 _registered_method=True)
 
 
-class PaymentRecallServiceServicer(object):
+class PaymentRecallServiceServicer:
     """Lets operators see the recalls of all banks, and decide on the acceptances that wait for them. The gateway
     serves it.
     """
@@ -123,7 +123,7 @@ def add_PaymentRecallServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PaymentRecallService(object):
+class PaymentRecallService:
     """Lets operators see the recalls of all banks, and decide on the acceptances that wait for them. The gateway
     serves it.
     """

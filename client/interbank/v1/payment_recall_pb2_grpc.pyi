@@ -7,122 +7,46 @@ The banks request and answer them through `MemberBankService`. This file has the
 the operator's calls. A real bank's reversal in an imported statement is not such a recall.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.payment_recall_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import payment_recall_pb2 as _payment_recall_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_PaymentRecallServiceListPaymentRecallsType = typing_extensions.TypeVar(
-    '_PaymentRecallServiceListPaymentRecallsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse,
-    ],
-)
 
-_PaymentRecallServiceConfirmPaymentRecallType = typing_extensions.TypeVar(
-    '_PaymentRecallServiceConfirmPaymentRecallType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse,
-    ],
-)
-
-_PaymentRecallServiceRejectPaymentRecallType = typing_extensions.TypeVar(
-    '_PaymentRecallServiceRejectPaymentRecallType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse,
-    ],
-)
-
-class PaymentRecallServiceStub(typing.Generic[_PaymentRecallServiceListPaymentRecallsType, _PaymentRecallServiceConfirmPaymentRecallType, _PaymentRecallServiceRejectPaymentRecallType]):
+class PaymentRecallServiceStub:
     """Lets operators see the recalls of all banks, and decide on the acceptances that wait for them. The gateway
     serves it.
     """
 
-    @typing.overload
-    def __init__(self: PaymentRecallServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
-            interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
-            interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
-            interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: PaymentRecallServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
-            interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
-            interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
-            interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListPaymentRecalls: _PaymentRecallServiceListPaymentRecallsType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PaymentRecallServiceAsyncStub: ...
+    ListPaymentRecalls: _grpc.UnaryUnaryMultiCallable[_payment_recall_pb2.ListPaymentRecallsRequest, _payment_recall_pb2.ListPaymentRecallsResponse]
     """Returns a page of the recalls of all banks, newest first.
 
     Errors:
 
     - `INVALID_ARGUMENT`: a filter or the page token is invalid.
     """
-
-    ConfirmPaymentRecall: _PaymentRecallServiceConfirmPaymentRecallType
+    ConfirmPaymentRecall: _grpc.UnaryUnaryMultiCallable[_payment_recall_pb2.ConfirmPaymentRecallRequest, _payment_recall_pb2.ConfirmPaymentRecallResponse]
     """Runs the reversal of an accepted recall. Once that reversal has committed, a repeat only returns the recall.
     If it is declined, the response has the recall with its `decline`, and a repeat tries again.
 
@@ -133,8 +57,7 @@ class PaymentRecallServiceStub(typing.Generic[_PaymentRecallServiceListPaymentRe
       second operator (see `ProposalService`).
     - `UNAVAILABLE`: a bank is unavailable. Retry the call.
     """
-
-    RejectPaymentRecall: _PaymentRecallServiceRejectPaymentRecallType
+    RejectPaymentRecall: _grpc.UnaryUnaryMultiCallable[_payment_recall_pb2.RejectPaymentRecallRequest, _payment_recall_pb2.RejectPaymentRecallResponse]
     """Ends an accepted recall without returning any money. A repeat changes nothing.
 
     Errors:
@@ -144,32 +67,52 @@ class PaymentRecallServiceStub(typing.Generic[_PaymentRecallServiceListPaymentRe
     - `UNAVAILABLE`: its reversal is in flight. Retry the call.
     """
 
-PaymentRecallServiceAsyncStub: typing_extensions.TypeAlias = PaymentRecallServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
-        interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
-        interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse,
-    ],
-]
-
-class PaymentRecallServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class PaymentRecallServiceAsyncStub(PaymentRecallServiceStub):
     """Lets operators see the recalls of all banks, and decide on the acceptances that wait for them. The gateway
     serves it.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListPaymentRecalls: _aio.UnaryUnaryMultiCallable[_payment_recall_pb2.ListPaymentRecallsRequest, _payment_recall_pb2.ListPaymentRecallsResponse]  # type: ignore[assignment]
+    """Returns a page of the recalls of all banks, newest first.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: a filter or the page token is invalid.
+    """
+    ConfirmPaymentRecall: _aio.UnaryUnaryMultiCallable[_payment_recall_pb2.ConfirmPaymentRecallRequest, _payment_recall_pb2.ConfirmPaymentRecallResponse]  # type: ignore[assignment]
+    """Runs the reversal of an accepted recall. Once that reversal has committed, a repeat only returns the recall.
+    If it is declined, the response has the recall with its `decline`, and a repeat tries again.
+
+    Errors:
+
+    - `NOT_FOUND`: there is no such recall, or one of its banks has been retired.
+    - `FAILED_PRECONDITION`: the recall is not accepted, or not for `amount_minor`, or the call is waiting for a
+      second operator (see `ProposalService`).
+    - `UNAVAILABLE`: a bank is unavailable. Retry the call.
+    """
+    RejectPaymentRecall: _aio.UnaryUnaryMultiCallable[_payment_recall_pb2.RejectPaymentRecallRequest, _payment_recall_pb2.RejectPaymentRecallResponse]  # type: ignore[assignment]
+    """Ends an accepted recall without returning any money. A repeat changes nothing.
+
+    Errors:
+
+    - `NOT_FOUND`: there is no such recall.
+    - `FAILED_PRECONDITION`: the recall is not accepted.
+    - `UNAVAILABLE`: its reversal is in flight. Retry the call.
+    """
+
+class PaymentRecallServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators see the recalls of all banks, and decide on the acceptances that wait for them. The gateway
+    serves it.
+    """
+
+    @_abc_1.abstractmethod
     def ListPaymentRecalls(
         self,
-        request: interbank.v1.payment_recall_pb2.ListPaymentRecallsRequest,
+        request: _payment_recall_pb2.ListPaymentRecallsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse, collections.abc.Awaitable[interbank.v1.payment_recall_pb2.ListPaymentRecallsResponse]]:
+    ) -> _typing.Union[_payment_recall_pb2.ListPaymentRecallsResponse, _abc.Awaitable[_payment_recall_pb2.ListPaymentRecallsResponse]]:
         """Returns a page of the recalls of all banks, newest first.
 
         Errors:
@@ -177,12 +120,12 @@ class PaymentRecallServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: a filter or the page token is invalid.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ConfirmPaymentRecall(
         self,
-        request: interbank.v1.payment_recall_pb2.ConfirmPaymentRecallRequest,
+        request: _payment_recall_pb2.ConfirmPaymentRecallRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse, collections.abc.Awaitable[interbank.v1.payment_recall_pb2.ConfirmPaymentRecallResponse]]:
+    ) -> _typing.Union[_payment_recall_pb2.ConfirmPaymentRecallResponse, _abc.Awaitable[_payment_recall_pb2.ConfirmPaymentRecallResponse]]:
         """Runs the reversal of an accepted recall. Once that reversal has committed, a repeat only returns the recall.
         If it is declined, the response has the recall with its `decline`, and a repeat tries again.
 
@@ -194,12 +137,12 @@ class PaymentRecallServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable. Retry the call.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RejectPaymentRecall(
         self,
-        request: interbank.v1.payment_recall_pb2.RejectPaymentRecallRequest,
+        request: _payment_recall_pb2.RejectPaymentRecallRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse, collections.abc.Awaitable[interbank.v1.payment_recall_pb2.RejectPaymentRecallResponse]]:
+    ) -> _typing.Union[_payment_recall_pb2.RejectPaymentRecallResponse, _abc.Awaitable[_payment_recall_pb2.RejectPaymentRecallResponse]]:
         """Ends an accepted recall without returning any money. A repeat changes nothing.
 
         Errors:
@@ -209,4 +152,4 @@ class PaymentRecallServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: its reversal is in flight. Retry the call.
         """
 
-def add_PaymentRecallServiceServicer_to_server(servicer: PaymentRecallServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PaymentRecallServiceServicer_to_server(servicer: PaymentRecallServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,30 +3,30 @@
 isort:skip_file
 The API with which members and stalls are paid out to their real bank accounts."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.bank_statement_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import bank_statement_pb2 as _bank_statement_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _PayoutSource:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayoutSourceEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayoutSource.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayoutSourceEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayoutSource.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYOUT_SOURCE_UNSPECIFIED: _PayoutSource.ValueType  # 0
     PAYOUT_SOURCE_MEMBER: _PayoutSource.ValueType  # 1
     """The member, who has confirmed it with her passkey or her password."""
@@ -41,14 +41,14 @@ PAYOUT_SOURCE_MEMBER: PayoutSource.ValueType  # 1
 """The member, who has confirmed it with her passkey or her password."""
 PAYOUT_SOURCE_STAFF: PayoutSource.ValueType  # 2
 """An operator or the administrator."""
-Global___PayoutSource: typing_extensions.TypeAlias = PayoutSource
+Global___PayoutSource: _TypeAlias = PayoutSource  # noqa: Y015
 
 class _PayoutState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayoutStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayoutState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayoutStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayoutState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYOUT_STATE_UNSPECIFIED: _PayoutState.ValueType  # 0
     PAYOUT_STATE_PLANNED: _PayoutState.ValueType  # 1
     """Its money is still in the wallet."""
@@ -99,14 +99,14 @@ PAYOUT_STATE_IN_DOUBT: PayoutState.ValueType  # 10
 """A recovery has lost or discarded its records, and staff must say whether it was paid."""
 PAYOUT_STATE_TAKEN_BACK: PayoutState.ValueType  # 11
 """It is no longer owed, because the real bank has recalled the top-up from which it came."""
-Global___PayoutState: typing_extensions.TypeAlias = PayoutState
+Global___PayoutState: _TypeAlias = PayoutState  # noqa: Y015
 
 class _PayoutNote:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayoutNoteEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayoutNote.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayoutNoteEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayoutNote.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYOUT_NOTE_UNSPECIFIED: _PayoutNote.ValueType  # 0
     PAYOUT_NOTE_CHANGED_IBAN: _PayoutNote.ValueType  # 1
     """The IBAN has replaced another one, or differs from that of the user's last payout."""
@@ -153,14 +153,14 @@ PAYOUT_NOTE_FAILED_BEFORE: PayoutNote.ValueType  # 9
 """The user's last transfer to this IBAN was returned or put back."""
 PAYOUT_NOTE_EARLIER_LOSS: PayoutNote.ValueType  # 10
 """A part of an earlier payout was recorded as a loss, so the owner may already have received this money."""
-Global___PayoutNote: typing_extensions.TypeAlias = PayoutNote
+Global___PayoutNote: _TypeAlias = PayoutNote  # noqa: Y015
 
 class _PayoutLeftOut:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayoutLeftOutEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayoutLeftOut.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayoutLeftOutEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayoutLeftOut.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYOUT_LEFT_OUT_UNSPECIFIED: _PayoutLeftOut.ValueType  # 0
     """The account is not left out."""
     PAYOUT_LEFT_OUT_NO_IBAN: _PayoutLeftOut.ValueType  # 1
@@ -229,14 +229,14 @@ PAYOUT_LEFT_OUT_ABANDONED: PayoutLeftOut.ValueType  # 14
 """The rest of its run was abandoned."""
 PAYOUT_LEFT_OUT_OUTSIDE_EEA: PayoutLeftOut.ValueType  # 15
 """Its IBAN is outside the European Economic Area, so banks require a postal address, which the file lacks."""
-Global___PayoutLeftOut: typing_extensions.TypeAlias = PayoutLeftOut
+Global___PayoutLeftOut: _TypeAlias = PayoutLeftOut  # noqa: Y015
 
 class _PayoutResolution:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayoutResolutionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayoutResolution.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayoutResolutionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayoutResolution.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYOUT_RESOLUTION_UNSPECIFIED: _PayoutResolution.ValueType  # 0
     """The payout has not been resolved."""
     PAYOUT_RESOLUTION_PUT_BACK: _PayoutResolution.ValueType  # 1
@@ -269,14 +269,14 @@ PAYOUT_RESOLUTION_OWED_AGAIN: PayoutResolution.ValueType  # 5
 """The payout was to be put back, but its account is closed. A request cannot have this value."""
 PAYOUT_RESOLUTION_TAKEN_BACK: PayoutResolution.ValueType  # 6
 """The dismissal of a recall has taken it back. A request cannot have this value."""
-Global___PayoutResolution: typing_extensions.TypeAlias = PayoutResolution
+Global___PayoutResolution: _TypeAlias = PayoutResolution  # noqa: Y015
 
 class _PayoutRunState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PayoutRunStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PayoutRunState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PayoutRunStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PayoutRunState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAYOUT_RUN_STATE_UNSPECIFIED: _PayoutRunState.ValueType  # 0
     PAYOUT_RUN_STATE_PLANNED: _PayoutRunState.ValueType  # 1
     """It has moved no money."""
@@ -295,157 +295,160 @@ PAYOUT_RUN_STATE_STARTED: PayoutRunState.ValueType  # 2
 """Its money is being withdrawn. If it was interrupted, repeat `StartPayoutRun`, or call `AbandonPayoutRun`."""
 PAYOUT_RUN_STATE_SEALED: PayoutRunState.ValueType  # 3
 """Every payout is withdrawn or left out, and the content of the file is fixed."""
-Global___PayoutRunState: typing_extensions.TypeAlias = PayoutRunState
+Global___PayoutRunState: _TypeAlias = PayoutRunState  # noqa: Y015
 
-@typing.final
-class PayoutDestination(google.protobuf.message.Message):
+@_typing.final
+class PayoutDestination(_message.Message):
     """The real account to which a user is paid out."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    SOURCE_FIELD_NUMBER: builtins.int
-    SET_AT_FIELD_NUMBER: builtins.int
-    SET_BY_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    IS_CHANGED_FIELD_NUMBER: builtins.int
-    REQUESTED_AT_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    SET_AT_FIELD_NUMBER: _builtins.int
+    SET_BY_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    IS_CHANGED_FIELD_NUMBER: _builtins.int
+    REQUESTED_AT_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The user's name."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN, without spaces."""
-    holder: builtins.str
+    holder: _builtins.str
     """The name of the account's holder, as it was entered."""
     source: Global___PayoutSource.ValueType
     """Who has entered it."""
-    set_by: builtins.str
+    set_by: _builtins.str
     """The user name of the person who entered it."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank of the user's account that is paid out."""
-    is_changed: builtins.bool
+    is_changed: _builtins.bool
     """True if it has replaced another IBAN."""
-    @property
-    def set_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def set_at(self) -> _timestamp_pb2.Timestamp:
         """When it was entered."""
 
-    @property
-    def requested_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def requested_at(self) -> _timestamp_pb2.Timestamp:
         """When the member asked for her balance. It is set only while her request is open."""
 
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        iban: builtins.str = ...,
-        holder: builtins.str = ...,
+        user: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        holder: _builtins.str = ...,
         source: Global___PayoutSource.ValueType = ...,
-        set_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        set_by: builtins.str = ...,
-        bank: builtins.str = ...,
-        is_changed: builtins.bool = ...,
-        requested_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        set_at: _timestamp_pb2.Timestamp | None = ...,
+        set_by: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        is_changed: _builtins.bool = ...,
+        requested_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["requested_at", b"requested_at", "set_at", b"set_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "holder", b"holder", "iban", b"iban", "is_changed", b"is_changed", "requested_at", b"requested_at", "set_at", b"set_at", "set_by", b"set_by", "source", b"source", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["requested_at", b"requested_at", "set_at", b"set_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "holder", b"holder", "iban", b"iban", "is_changed", b"is_changed", "requested_at", b"requested_at", "set_at", b"set_at", "set_by", b"set_by", "source", b"source", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayoutDestination: typing_extensions.TypeAlias = PayoutDestination
+Global___PayoutDestination: _TypeAlias = PayoutDestination  # noqa: Y015
 
-@typing.final
-class Payout(google.protobuf.message.Message):
+@_typing.final
+class Payout(_message.Message):
     """One transfer to the owner of an account."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    RUN_ID_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    NOTES_FIELD_NUMBER: builtins.int
-    LEFT_OUT_FIELD_NUMBER: builtins.int
-    END_TO_END_ID_FIELD_NUMBER: builtins.int
-    WITHDRAWAL_ID_FIELD_NUMBER: builtins.int
-    WITHDRAWN_AT_FIELD_NUMBER: builtins.int
-    SENT_DATE_FIELD_NUMBER: builtins.int
-    RETURNED_DATE_FIELD_NUMBER: builtins.int
-    RESOLUTION_FIELD_NUMBER: builtins.int
-    RESOLVED_AT_FIELD_NUMBER: builtins.int
-    RESOLVED_BY_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    REPLACES_FIELD_NUMBER: builtins.int
-    REPLACED_BY_FIELD_NUMBER: builtins.int
-    IS_ERASED_FIELD_NUMBER: builtins.int
-    SHORTFALL_MINOR_FIELD_NUMBER: builtins.int
-    DESTINATION_FIELD_NUMBER: builtins.int
-    PENDING_RESOLUTION_FIELD_NUMBER: builtins.int
-    HELD_UNTIL_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    LEFT_OUT_FIELD_NUMBER: _builtins.int
+    END_TO_END_ID_FIELD_NUMBER: _builtins.int
+    WITHDRAWAL_ID_FIELD_NUMBER: _builtins.int
+    WITHDRAWN_AT_FIELD_NUMBER: _builtins.int
+    SENT_DATE_FIELD_NUMBER: _builtins.int
+    RETURNED_DATE_FIELD_NUMBER: _builtins.int
+    RESOLUTION_FIELD_NUMBER: _builtins.int
+    RESOLVED_AT_FIELD_NUMBER: _builtins.int
+    RESOLVED_BY_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    REPLACED_BY_FIELD_NUMBER: _builtins.int
+    IS_ERASED_FIELD_NUMBER: _builtins.int
+    SHORTFALL_MINOR_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    PENDING_RESOLUTION_FIELD_NUMBER: _builtins.int
+    HELD_UNTIL_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The payout's ID."""
-    run_id: builtins.str
+    run_id: _builtins.str
     """The ID of its run. It is empty for what a leaver is owed."""
-    account: builtins.str
+    account: _builtins.str
     """The account that is paid out, written `user@BANK`."""
-    name: builtins.str
+    name: _builtins.str
     """The merchant name or the display name of the account's owner, if there is one."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount, in minor units."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN, unless there is none or it has been erased."""
-    holder: builtins.str
+    holder: _builtins.str
     """The holder's name as it appears in the file."""
     state: Global___PayoutState.ValueType
     """What has become of it."""
     left_out: Global___PayoutLeftOut.ValueType
     """Why it is left out."""
-    end_to_end_id: builtins.str
+    end_to_end_id: _builtins.str
     """The reference of the transfer at the real bank."""
-    withdrawal_id: builtins.str
+    withdrawal_id: _builtins.str
     """The ID of the withdrawal, once it has been committed."""
-    sent_date: builtins.str
+    sent_date: _builtins.str
     """The booking date of the transfer, written `YYYY-MM-DD`."""
-    returned_date: builtins.str
+    returned_date: _builtins.str
     """The booking date of its return, written `YYYY-MM-DD`."""
     resolution: Global___PayoutResolution.ValueType
     """What staff have decided."""
-    resolved_by: builtins.str
+    resolved_by: _builtins.str
     """The user name of the person who decided it."""
-    is_cash: builtins.bool
+    is_cash: _builtins.bool
     """True if it was paid by hand in cash."""
-    replaces: builtins.str
+    replaces: _builtins.str
     """The ID of the owed payout that this one takes over."""
-    replaced_by: builtins.str
+    replaced_by: _builtins.str
     """The ID of the payout that has taken this one over."""
-    is_erased: builtins.bool
+    is_erased: _builtins.bool
     """True if the IBAN and the holder have been erased."""
-    shortfall_minor: builtins.int
+    shortfall_minor: _builtins.int
     """The part of the amount, in minor units, that the wallet lacked when the payout was withdrawn again after a
     step back in time.
     """
     pending_resolution: Global___PayoutResolution.ValueType
     """The resolution that was interrupted, or that waits for the resolution of another payout of the account."""
-    @property
-    def notes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PayoutNote.ValueType]:
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[Global___PayoutNote.ValueType]:
         """What is unusual about it."""
 
-    @property
-    def withdrawn_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def withdrawn_at(self) -> _timestamp_pb2.Timestamp:
         """When the money left the wallet."""
 
-    @property
-    def resolved_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def resolved_at(self) -> _timestamp_pb2.Timestamp:
         """When they decided it."""
 
-    @property
+    @_builtins.property
     def destination(self) -> Global___PayoutDestination:
         """Where the next run would pay an owed payout, if that is known. Only `ListPayouts` sets it."""
 
-    @property
-    def held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def held_until(self) -> _timestamp_pb2.Timestamp:
         """When the hold after a mailed link ends, if it keeps this payout out of a run. It is set in a preview, and for an
         owed payout in `ListPayouts`.
         """
@@ -453,231 +456,249 @@ class Payout(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        run_id: builtins.str = ...,
-        account: builtins.str = ...,
-        name: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        iban: builtins.str = ...,
-        holder: builtins.str = ...,
+        id: _builtins.str = ...,
+        run_id: _builtins.str = ...,
+        account: _builtins.str = ...,
+        name: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        iban: _builtins.str = ...,
+        holder: _builtins.str = ...,
         state: Global___PayoutState.ValueType = ...,
-        notes: collections.abc.Iterable[Global___PayoutNote.ValueType] | None = ...,
+        notes: _abc.Iterable[Global___PayoutNote.ValueType] | None = ...,
         left_out: Global___PayoutLeftOut.ValueType = ...,
-        end_to_end_id: builtins.str = ...,
-        withdrawal_id: builtins.str = ...,
-        withdrawn_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        sent_date: builtins.str = ...,
-        returned_date: builtins.str = ...,
+        end_to_end_id: _builtins.str = ...,
+        withdrawal_id: _builtins.str = ...,
+        withdrawn_at: _timestamp_pb2.Timestamp | None = ...,
+        sent_date: _builtins.str = ...,
+        returned_date: _builtins.str = ...,
         resolution: Global___PayoutResolution.ValueType = ...,
-        resolved_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        resolved_by: builtins.str = ...,
-        is_cash: builtins.bool = ...,
-        replaces: builtins.str = ...,
-        replaced_by: builtins.str = ...,
-        is_erased: builtins.bool = ...,
-        shortfall_minor: builtins.int = ...,
+        resolved_at: _timestamp_pb2.Timestamp | None = ...,
+        resolved_by: _builtins.str = ...,
+        is_cash: _builtins.bool = ...,
+        replaces: _builtins.str = ...,
+        replaced_by: _builtins.str = ...,
+        is_erased: _builtins.bool = ...,
+        shortfall_minor: _builtins.int = ...,
         destination: Global___PayoutDestination | None = ...,
         pending_resolution: Global___PayoutResolution.ValueType = ...,
-        held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        held_until: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "held_until", b"held_until", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "pending_resolution", b"pending_resolution", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "held_until", b"held_until", "resolved_at", b"resolved_at", "withdrawn_at", b"withdrawn_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "destination", b"destination", "end_to_end_id", b"end_to_end_id", "held_until", b"held_until", "holder", b"holder", "iban", b"iban", "id", b"id", "is_cash", b"is_cash", "is_erased", b"is_erased", "left_out", b"left_out", "name", b"name", "notes", b"notes", "pending_resolution", b"pending_resolution", "replaced_by", b"replaced_by", "replaces", b"replaces", "resolution", b"resolution", "resolved_at", b"resolved_at", "resolved_by", b"resolved_by", "returned_date", b"returned_date", "run_id", b"run_id", "sent_date", b"sent_date", "shortfall_minor", b"shortfall_minor", "state", b"state", "withdrawal_id", b"withdrawal_id", "withdrawn_at", b"withdrawn_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Payout: typing_extensions.TypeAlias = Payout
+Global___Payout: _TypeAlias = Payout  # noqa: Y015
 
-@typing.final
-class PayoutTotal(google.protobuf.message.Message):
+@_typing.final
+class PayoutTotal(_message.Message):
     """The payouts of a run that are in one state."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATE_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
     state: Global___PayoutState.ValueType
     """The state."""
-    count: builtins.int
+    count: _builtins.int
     """Their number."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """Their sum, in minor units."""
     def __init__(
         self,
         *,
         state: Global___PayoutState.ValueType = ...,
-        count: builtins.int = ...,
-        amount_minor: builtins.int = ...,
+        count: _builtins.int = ...,
+        amount_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "count", b"count", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "count", b"count", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayoutTotal: typing_extensions.TypeAlias = PayoutTotal
+Global___PayoutTotal: _TypeAlias = PayoutTotal  # noqa: Y015
 
-@typing.final
-class PayoutDownload(google.protobuf.message.Message):
+@_typing.final
+class PayoutDownload(_message.Message):
     """One download of a run's file."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DOWNLOADED_AT_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    actor: builtins.str
+    DOWNLOADED_AT_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
     """The user name of the person who downloaded it."""
-    @property
-    def downloaded_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def downloaded_at(self) -> _timestamp_pb2.Timestamp:
         """When the file was downloaded."""
 
     def __init__(
         self,
         *,
-        downloaded_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        actor: builtins.str = ...,
+        downloaded_at: _timestamp_pb2.Timestamp | None = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["downloaded_at", b"downloaded_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "downloaded_at", b"downloaded_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["downloaded_at", b"downloaded_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "downloaded_at", b"downloaded_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayoutDownload: typing_extensions.TypeAlias = PayoutDownload
+Global___PayoutDownload: _TypeAlias = PayoutDownload  # noqa: Y015
 
-@typing.final
-class PayoutRun(google.protobuf.message.Message):
+@_typing.final
+class PayoutRun(_message.Message):
     """The payouts that one proposal approves, and that one file orders."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    PLANNED_AT_FIELD_NUMBER: builtins.int
-    PLANNED_BY_FIELD_NUMBER: builtins.int
-    STARTED_AT_FIELD_NUMBER: builtins.int
-    SEALED_AT_FIELD_NUMBER: builtins.int
-    MESSAGE_ID_FIELD_NUMBER: builtins.int
-    DEBTOR_NAME_FIELD_NUMBER: builtins.int
-    DEBTOR_IBAN_FIELD_NUMBER: builtins.int
-    PAIN_VERSION_FIELD_NUMBER: builtins.int
-    DOWNLOADS_FIELD_NUMBER: builtins.int
-    TOTALS_FIELD_NUMBER: builtins.int
-    FILE_DIGEST_FIELD_NUMBER: builtins.int
-    IS_EXECUTED_FIELD_NUMBER: builtins.int
-    EXECUTION_DATE_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PLANNED_AT_FIELD_NUMBER: _builtins.int
+    PLANNED_BY_FIELD_NUMBER: _builtins.int
+    STARTED_AT_FIELD_NUMBER: _builtins.int
+    SEALED_AT_FIELD_NUMBER: _builtins.int
+    MESSAGE_ID_FIELD_NUMBER: _builtins.int
+    DEBTOR_NAME_FIELD_NUMBER: _builtins.int
+    DEBTOR_IBAN_FIELD_NUMBER: _builtins.int
+    PAIN_VERSION_FIELD_NUMBER: _builtins.int
+    DOWNLOADS_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    FILE_DIGEST_FIELD_NUMBER: _builtins.int
+    IS_EXECUTED_FIELD_NUMBER: _builtins.int
+    EXECUTION_DATE_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The run's ID."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank whose real account pays."""
-    window: builtins.int
+    window: _builtins.int
     """The window whose stalls are paid, or 0 for members."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency, as an ISO 4217 code."""
     state: Global___PayoutRunState.ValueType
     """How far it has come."""
-    planned_by: builtins.str
+    planned_by: _builtins.str
     """The user name of the person who planned it."""
-    message_id: builtins.str
+    message_id: _builtins.str
     """The message ID of the file."""
-    debtor_name: builtins.str
+    debtor_name: _builtins.str
     """The holder of the real account that pays."""
-    debtor_iban: builtins.str
+    debtor_iban: _builtins.str
     """The IBAN of the real account that pays."""
-    pain_version: builtins.str
+    pain_version: _builtins.str
     """The version of pain.001, such as `09`. It is empty if the run has no file, because the currency is not the
     euro or the bank has no IBAN.
     """
-    file_digest: builtins.str
+    file_digest: _builtins.str
     """The SHA-256 hash of the file in hexadecimal, once the run is sealed."""
-    is_executed: builtins.bool
+    is_executed: _builtins.bool
     """True if a statement shows one of its payouts as sent or returned, or has a debit that names the run or one of
     its payouts. The file can then no longer be downloaded.
     """
-    execution_date: builtins.str
+    execution_date: _builtins.str
     """The day on which the file asks the bank to make the transfers, written `YYYY-MM-DD`. Until the run is sealed, it
     is the day that the planner has chosen, or empty.
     """
-    @property
-    def planned_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def planned_at(self) -> _timestamp_pb2.Timestamp:
         """When it was planned."""
 
-    @property
-    def started_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def started_at(self) -> _timestamp_pb2.Timestamp:
         """When it was started."""
 
-    @property
-    def sealed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def sealed_at(self) -> _timestamp_pb2.Timestamp:
         """When it was sealed."""
 
-    @property
-    def downloads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayoutDownload]:
+    @_builtins.property
+    def downloads(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayoutDownload]:
         """The downloads of the file, oldest first."""
 
-    @property
-    def totals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayoutTotal]:
+    @_builtins.property
+    def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayoutTotal]:
         """One total for each state that a payout of the run has."""
 
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        bank: builtins.str = ...,
-        window: builtins.int = ...,
-        currency: builtins.str = ...,
+        id: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        window: _builtins.int = ...,
+        currency: _builtins.str = ...,
         state: Global___PayoutRunState.ValueType = ...,
-        planned_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        planned_by: builtins.str = ...,
-        started_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        sealed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        message_id: builtins.str = ...,
-        debtor_name: builtins.str = ...,
-        debtor_iban: builtins.str = ...,
-        pain_version: builtins.str = ...,
-        downloads: collections.abc.Iterable[Global___PayoutDownload] | None = ...,
-        totals: collections.abc.Iterable[Global___PayoutTotal] | None = ...,
-        file_digest: builtins.str = ...,
-        is_executed: builtins.bool = ...,
-        execution_date: builtins.str = ...,
+        planned_at: _timestamp_pb2.Timestamp | None = ...,
+        planned_by: _builtins.str = ...,
+        started_at: _timestamp_pb2.Timestamp | None = ...,
+        sealed_at: _timestamp_pb2.Timestamp | None = ...,
+        message_id: _builtins.str = ...,
+        debtor_name: _builtins.str = ...,
+        debtor_iban: _builtins.str = ...,
+        pain_version: _builtins.str = ...,
+        downloads: _abc.Iterable[Global___PayoutDownload] | None = ...,
+        totals: _abc.Iterable[Global___PayoutTotal] | None = ...,
+        file_digest: _builtins.str = ...,
+        is_executed: _builtins.bool = ...,
+        execution_date: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["planned_at", b"planned_at", "sealed_at", b"sealed_at", "started_at", b"started_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "execution_date", b"execution_date", "file_digest", b"file_digest", "id", b"id", "is_executed", b"is_executed", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["planned_at", b"planned_at", "sealed_at", b"sealed_at", "started_at", b"started_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "currency", b"currency", "debtor_iban", b"debtor_iban", "debtor_name", b"debtor_name", "downloads", b"downloads", "execution_date", b"execution_date", "file_digest", b"file_digest", "id", b"id", "is_executed", b"is_executed", "message_id", b"message_id", "pain_version", b"pain_version", "planned_at", b"planned_at", "planned_by", b"planned_by", "sealed_at", b"sealed_at", "started_at", b"started_at", "state", b"state", "totals", b"totals", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PayoutRun: typing_extensions.TypeAlias = PayoutRun
+Global___PayoutRun: _TypeAlias = PayoutRun  # noqa: Y015
 
-@typing.final
-class GetPayoutStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutStatusRequest(_message.Message):
     """The request message of `GetPayoutStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetPayoutStatusResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutStatusRequest: typing_extensions.TypeAlias = GetPayoutStatusRequest
+Global___GetPayoutStatusRequest: _TypeAlias = GetPayoutStatusRequest  # noqa: Y015
 
-@typing.final
-class GetPayoutStatusResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutStatusResponse(_message.Message):
     """The response message of `GetPayoutStatus`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DESTINATION_FIELD_NUMBER: builtins.int
-    PAYOUTS_FIELD_NUMBER: builtins.int
-    HELD_UNTIL_FIELD_NUMBER: builtins.int
-    VOIDED_REQUEST_AT_FIELD_NUMBER: builtins.int
-    @property
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    PAYOUTS_FIELD_NUMBER: _builtins.int
+    HELD_UNTIL_FIELD_NUMBER: _builtins.int
+    VOIDED_REQUEST_AT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def destination(self) -> Global___PayoutDestination:
         """The destination, if the user has one."""
 
-    @property
-    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+    @_builtins.property
+    def payouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """The latest payouts whose money has left the wallet, newest first."""
 
-    @property
-    def held_until(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def held_until(self) -> _timestamp_pb2.Timestamp:
         """The end of the seven days for which payouts are held after the user has used a mailed link. It is
         not set if there is no such hold, or if it does not apply, because staff have entered the IBAN.
         """
 
-    @property
-    def voided_request_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def voided_request_at(self) -> _timestamp_pb2.Timestamp:
         """When the user made a request that has ended without her wish, because her login was reset or staff have removed
         her IBAN. She must ask again to be paid.
         """
@@ -686,54 +707,61 @@ class GetPayoutStatusResponse(google.protobuf.message.Message):
         self,
         *,
         destination: Global___PayoutDestination | None = ...,
-        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
-        held_until: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        voided_request_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        payouts: _abc.Iterable[Global___Payout] | None = ...,
+        held_until: _timestamp_pb2.Timestamp | None = ...,
+        voided_request_at: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "voided_request_at", b"voided_request_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destination", b"destination", "held_until", b"held_until", "payouts", b"payouts", "voided_request_at", b"voided_request_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "held_until", b"held_until", "voided_request_at", b"voided_request_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "held_until", b"held_until", "payouts", b"payouts", "voided_request_at", b"voided_request_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutStatusResponse: typing_extensions.TypeAlias = GetPayoutStatusResponse
+Global___GetPayoutStatusResponse: _TypeAlias = GetPayoutStatusResponse  # noqa: Y015
 
-@typing.final
-class RequestPayoutRequest(google.protobuf.message.Message):
+@_typing.final
+class RequestPayoutRequest(_message.Message):
     """The request message of `RequestPayout`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IBAN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    iban: builtins.str
+    IBAN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    iban: _builtins.str
     """The IBAN, with or without spaces."""
-    holder: builtins.str
+    holder: _builtins.str
     """The name of the account's holder."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank of the account to pay out. It may be empty if the caller has only one account."""
-    password: builtins.str
+    password: _builtins.str
     """The caller's password, unless she confirms with a passkey."""
     def _unary_response(self) -> RequestPayoutResponse: ...
     def __init__(
         self,
         *,
-        iban: builtins.str = ...,
-        holder: builtins.str = ...,
-        bank: builtins.str = ...,
-        password: builtins.str = ...,
+        iban: _builtins.str = ...,
+        holder: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "holder", b"holder", "iban", b"iban", "password", b"password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "holder", b"holder", "iban", b"iban", "password", b"password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RequestPayoutRequest: typing_extensions.TypeAlias = RequestPayoutRequest
+Global___RequestPayoutRequest: _TypeAlias = RequestPayoutRequest  # noqa: Y015
 
-@typing.final
-class RequestPayoutResponse(google.protobuf.message.Message):
+@_typing.final
+class RequestPayoutResponse(_message.Message):
     """The response message of `RequestPayout`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DESTINATION_FIELD_NUMBER: builtins.int
-    @property
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def destination(self) -> Global___PayoutDestination:
         """The destination, if the user has one."""
 
@@ -742,69 +770,85 @@ class RequestPayoutResponse(google.protobuf.message.Message):
         *,
         destination: Global___PayoutDestination | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destination", b"destination"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RequestPayoutResponse: typing_extensions.TypeAlias = RequestPayoutResponse
+Global___RequestPayoutResponse: _TypeAlias = RequestPayoutResponse  # noqa: Y015
 
-@typing.final
-class CancelPayoutRequestRequest(google.protobuf.message.Message):
+@_typing.final
+class CancelPayoutRequestRequest(_message.Message):
     """The request message of `CancelPayoutRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> CancelPayoutRequestResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CancelPayoutRequestRequest: typing_extensions.TypeAlias = CancelPayoutRequestRequest
+Global___CancelPayoutRequestRequest: _TypeAlias = CancelPayoutRequestRequest  # noqa: Y015
 
-@typing.final
-class CancelPayoutRequestResponse(google.protobuf.message.Message):
+@_typing.final
+class CancelPayoutRequestResponse(_message.Message):
     """The response message of `CancelPayoutRequest`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IS_TOO_LATE_FIELD_NUMBER: builtins.int
-    is_too_late: builtins.bool
+    IS_TOO_LATE_FIELD_NUMBER: _builtins.int
+    is_too_late: _builtins.bool
     """True if nothing was cancelled, because a run has answered the request, or is answering it."""
     def __init__(
         self,
         *,
-        is_too_late: builtins.bool = ...,
+        is_too_late: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_too_late", b"is_too_late"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_too_late", b"is_too_late"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CancelPayoutRequestResponse: typing_extensions.TypeAlias = CancelPayoutRequestResponse
+Global___CancelPayoutRequestResponse: _TypeAlias = CancelPayoutRequestResponse  # noqa: Y015
 
-@typing.final
-class GetPayoutDestinationRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutDestinationRequest(_message.Message):
     """The request message of `GetPayoutDestination`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The user's name. Required."""
     def _unary_response(self) -> GetPayoutDestinationResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutDestinationRequest: typing_extensions.TypeAlias = GetPayoutDestinationRequest
+Global___GetPayoutDestinationRequest: _TypeAlias = GetPayoutDestinationRequest  # noqa: Y015
 
-@typing.final
-class GetPayoutDestinationResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutDestinationResponse(_message.Message):
     """The response message of `GetPayoutDestination`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DESTINATION_FIELD_NUMBER: builtins.int
-    @property
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def destination(self) -> Global___PayoutDestination:
         """The destination, if the user has one."""
 
@@ -813,64 +857,71 @@ class GetPayoutDestinationResponse(google.protobuf.message.Message):
         *,
         destination: Global___PayoutDestination | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destination", b"destination"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutDestinationResponse: typing_extensions.TypeAlias = GetPayoutDestinationResponse
+Global___GetPayoutDestinationResponse: _TypeAlias = GetPayoutDestinationResponse  # noqa: Y015
 
-@typing.final
-class SetPayoutDestinationRequest(google.protobuf.message.Message):
+@_typing.final
+class SetPayoutDestinationRequest(_message.Message):
     """The request message of `SetPayoutDestination`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    BANK_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    OPERATOR_PASSWORD_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    BANK_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    OPERATOR_PASSWORD_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """The user's name. Required."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN, with or without spaces."""
-    holder: builtins.str
+    holder: _builtins.str
     """The name of the account's holder."""
-    bank: builtins.str
+    bank: _builtins.str
     """The bank of the account to pay out. It may be empty if the user has only one account."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
-    operator_password: builtins.str
+    operator_password: _builtins.str
     """With `iban`, the password of the operator who makes this change (see `AddUserRequest`)."""
     def _unary_response(self) -> SetPayoutDestinationResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        iban: builtins.str = ...,
-        holder: builtins.str = ...,
-        bank: builtins.str = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        operator_password: builtins.str = ...,
+        user: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        holder: _builtins.str = ...,
+        bank: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        operator_password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "holder", b"holder", "iban", b"iban", "operator_password", b"operator_password", "reason", b"reason", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bank", b"bank", "holder", b"holder", "iban", b"iban", "operator_password", b"operator_password", "reason", b"reason", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SetPayoutDestinationRequest: typing_extensions.TypeAlias = SetPayoutDestinationRequest
+Global___SetPayoutDestinationRequest: _TypeAlias = SetPayoutDestinationRequest  # noqa: Y015
 
-@typing.final
-class SetPayoutDestinationResponse(google.protobuf.message.Message):
+@_typing.final
+class SetPayoutDestinationResponse(_message.Message):
     """The response message of `SetPayoutDestination`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DESTINATION_FIELD_NUMBER: builtins.int
-    @property
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def destination(self) -> Global___PayoutDestination:
         """The destination, if the user has one."""
 
@@ -879,62 +930,69 @@ class SetPayoutDestinationResponse(google.protobuf.message.Message):
         *,
         destination: Global___PayoutDestination | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["destination", b"destination"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["destination", b"destination"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SetPayoutDestinationResponse: typing_extensions.TypeAlias = SetPayoutDestinationResponse
+Global___SetPayoutDestinationResponse: _TypeAlias = SetPayoutDestinationResponse  # noqa: Y015
 
-@typing.final
-class PreviewPayoutRunRequest(google.protobuf.message.Message):
+@_typing.final
+class PreviewPayoutRunRequest(_message.Message):
     """The request message of `PreviewPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    EXCLUDED_ACCOUNTS_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    EXCLUDED_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The bank whose accounts are paid out. It may be empty if the cluster has only one bank."""
-    window: builtins.int
+    window: _builtins.int
     """The closed settlement window whose stalls are paid, or 0 for the members who have asked and the leavers who
     are owed.
     """
-    @property
-    def excluded_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def excluded_accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The accounts to leave out, written `user@BANK`."""
 
     def _unary_response(self) -> PreviewPayoutRunResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        window: builtins.int = ...,
-        excluded_accounts: collections.abc.Iterable[builtins.str] | None = ...,
+        bank: _builtins.str = ...,
+        window: _builtins.int = ...,
+        excluded_accounts: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "excluded_accounts", b"excluded_accounts", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "excluded_accounts", b"excluded_accounts", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewPayoutRunRequest: typing_extensions.TypeAlias = PreviewPayoutRunRequest
+Global___PreviewPayoutRunRequest: _TypeAlias = PreviewPayoutRunRequest  # noqa: Y015
 
-@typing.final
-class PreviewPayoutRunResponse(google.protobuf.message.Message):
+@_typing.final
+class PreviewPayoutRunResponse(_message.Message):
     """The response message of `PreviewPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_FIELD_NUMBER: builtins.int
-    PAYOUTS_FIELD_NUMBER: builtins.int
-    WAITING_FIELD_NUMBER: builtins.int
-    @property
+    RUN_FIELD_NUMBER: _builtins.int
+    PAYOUTS_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def run(self) -> Global___PayoutRun:
         """The run as it would be planned, without an ID. Its totals count every account."""
 
-    @property
-    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+    @_builtins.property
+    def payouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """The planned payouts, the unusual ones first, and then up to 2,000 accounts that are left out. They have no
         IDs.
         """
 
-    @property
+    @_builtins.property
     def waiting(self) -> Global___PayoutTotal:
         """The payouts that are left out only because the run is full, and that wait for the next one."""
 
@@ -942,65 +1000,72 @@ class PreviewPayoutRunResponse(google.protobuf.message.Message):
         self,
         *,
         run: Global___PayoutRun | None = ...,
-        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        payouts: _abc.Iterable[Global___Payout] | None = ...,
         waiting: Global___PayoutTotal | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["run", b"run", "waiting", b"waiting"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["payouts", b"payouts", "run", b"run", "waiting", b"waiting"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["run", b"run", "waiting", b"waiting"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payouts", b"payouts", "run", b"run", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PreviewPayoutRunResponse: typing_extensions.TypeAlias = PreviewPayoutRunResponse
+Global___PreviewPayoutRunResponse: _TypeAlias = PreviewPayoutRunResponse  # noqa: Y015
 
-@typing.final
-class PlanPayoutRunRequest(google.protobuf.message.Message):
+@_typing.final
+class PlanPayoutRunRequest(_message.Message):
     """The request message of `PlanPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    EXCLUDED_ACCOUNTS_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    EXECUTION_DATE_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    EXCLUDED_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    EXECUTION_DATE_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The bank whose accounts are paid out. It may be empty if the cluster has only one bank."""
-    window: builtins.int
+    window: _builtins.int
     """The closed settlement window whose stalls are paid, or 0 for the members who have asked and the leavers who
     are owed.
     """
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
-    execution_date: builtins.str
+    execution_date: _builtins.str
     """The day on which the bank is to make the transfers, written `YYYY-MM-DD`: today or one of the next 30 days. If it
     is empty, or has passed when the run is sealed, the day of the sealing in the cluster's time zone applies.
     """
-    @property
-    def excluded_accounts(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def excluded_accounts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The accounts to leave out, written `user@BANK`."""
 
     def _unary_response(self) -> PlanPayoutRunResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        window: builtins.int = ...,
-        excluded_accounts: collections.abc.Iterable[builtins.str] | None = ...,
-        actor: builtins.str = ...,
-        execution_date: builtins.str = ...,
+        bank: _builtins.str = ...,
+        window: _builtins.int = ...,
+        excluded_accounts: _abc.Iterable[_builtins.str] | None = ...,
+        actor: _builtins.str = ...,
+        execution_date: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "bank", b"bank", "excluded_accounts", b"excluded_accounts", "execution_date", b"execution_date", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "bank", b"bank", "excluded_accounts", b"excluded_accounts", "execution_date", b"execution_date", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PlanPayoutRunRequest: typing_extensions.TypeAlias = PlanPayoutRunRequest
+Global___PlanPayoutRunRequest: _TypeAlias = PlanPayoutRunRequest  # noqa: Y015
 
-@typing.final
-class PlanPayoutRunResponse(google.protobuf.message.Message):
+@_typing.final
+class PlanPayoutRunResponse(_message.Message):
     """The response message of `PlanPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_FIELD_NUMBER: builtins.int
-    @property
+    RUN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def run(self) -> Global___PayoutRun:
         """The planned run."""
 
@@ -1009,27 +1074,30 @@ class PlanPayoutRunResponse(google.protobuf.message.Message):
         *,
         run: Global___PayoutRun | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["run", b"run"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["run", b"run"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PlanPayoutRunResponse: typing_extensions.TypeAlias = PlanPayoutRunResponse
+Global___PlanPayoutRunResponse: _TypeAlias = PlanPayoutRunResponse  # noqa: Y015
 
-@typing.final
-class StartPayoutRunRequest(google.protobuf.message.Message):
+@_typing.final
+class StartPayoutRunRequest(_message.Message):
     """The request message of `StartPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    RECOVERY_CONFIRMATION_FIELD_NUMBER: builtins.int
-    run_id: builtins.str
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    RECOVERY_CONFIRMATION_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
     """The ID of the run. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
-    recovery_confirmation: builtins.str
+    recovery_confirmation: _builtins.str
     """For the first run after a recovery, the `confirmation` of the `RecoveryReview`. It confirms that no order waits at
     the real bank, and that none of the review's debits has paid this run's accounts. A proposal sets it itself.
     """
@@ -1037,22 +1105,26 @@ class StartPayoutRunRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        run_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        recovery_confirmation: builtins.str = ...,
+        run_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        recovery_confirmation: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "recovery_confirmation", b"recovery_confirmation", "run_id", b"run_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "recovery_confirmation", b"recovery_confirmation", "run_id", b"run_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StartPayoutRunRequest: typing_extensions.TypeAlias = StartPayoutRunRequest
+Global___StartPayoutRunRequest: _TypeAlias = StartPayoutRunRequest  # noqa: Y015
 
-@typing.final
-class StartPayoutRunResponse(google.protobuf.message.Message):
+@_typing.final
+class StartPayoutRunResponse(_message.Message):
     """The response message of `StartPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_FIELD_NUMBER: builtins.int
-    @property
+    RUN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def run(self) -> Global___PayoutRun:
         """The sealed run."""
 
@@ -1061,22 +1133,25 @@ class StartPayoutRunResponse(google.protobuf.message.Message):
         *,
         run: Global___PayoutRun | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["run", b"run"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["run", b"run"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___StartPayoutRunResponse: typing_extensions.TypeAlias = StartPayoutRunResponse
+Global___StartPayoutRunResponse: _TypeAlias = StartPayoutRunResponse  # noqa: Y015
 
-@typing.final
-class AbandonPayoutRunRequest(google.protobuf.message.Message):
+@_typing.final
+class AbandonPayoutRunRequest(_message.Message):
     """The request message of `AbandonPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    run_id: builtins.str
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
     """The ID of the run. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
@@ -1084,21 +1159,25 @@ class AbandonPayoutRunRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        run_id: builtins.str = ...,
-        actor: builtins.str = ...,
+        run_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "run_id", b"run_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "run_id", b"run_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AbandonPayoutRunRequest: typing_extensions.TypeAlias = AbandonPayoutRunRequest
+Global___AbandonPayoutRunRequest: _TypeAlias = AbandonPayoutRunRequest  # noqa: Y015
 
-@typing.final
-class AbandonPayoutRunResponse(google.protobuf.message.Message):
+@_typing.final
+class AbandonPayoutRunResponse(_message.Message):
     """The response message of `AbandonPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_FIELD_NUMBER: builtins.int
-    @property
+    RUN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def run(self) -> Global___PayoutRun:
         """The sealed run."""
 
@@ -1107,82 +1186,97 @@ class AbandonPayoutRunResponse(google.protobuf.message.Message):
         *,
         run: Global___PayoutRun | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["run", b"run"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["run", b"run"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AbandonPayoutRunResponse: typing_extensions.TypeAlias = AbandonPayoutRunResponse
+Global___AbandonPayoutRunResponse: _TypeAlias = AbandonPayoutRunResponse  # noqa: Y015
 
-@typing.final
-class ListPayoutRunsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListPayoutRunsRequest(_message.Message):
     """The request message of `ListPayoutRuns`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    page_token: builtins.str
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_token: _builtins.str
     """The `next_page_token` of the previous response, or empty for the first page."""
     def _unary_response(self) -> ListPayoutRunsResponse: ...
     def _paged_response(self) -> ListPayoutRunsResponse: ...
     def __init__(
         self,
         *,
-        page_token: builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPayoutRunsRequest: typing_extensions.TypeAlias = ListPayoutRunsRequest
+Global___ListPayoutRunsRequest: _TypeAlias = ListPayoutRunsRequest  # noqa: Y015
 
-@typing.final
-class ListPayoutRunsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListPayoutRunsResponse(_message.Message):
     """The response message of `ListPayoutRuns`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUNS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    RUNS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token of the next page, or empty if this page is the last."""
-    @property
-    def runs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayoutRun]:
+    @_builtins.property
+    def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayoutRun]:
         """The runs."""
 
     def __init__(
         self,
         *,
-        runs: collections.abc.Iterable[Global___PayoutRun] | None = ...,
-        next_page_token: builtins.str = ...,
+        runs: _abc.Iterable[Global___PayoutRun] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "runs", b"runs"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "runs", b"runs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPayoutRunsResponse: typing_extensions.TypeAlias = ListPayoutRunsResponse
+Global___ListPayoutRunsResponse: _TypeAlias = ListPayoutRunsResponse  # noqa: Y015
 
-@typing.final
-class GetPayoutRunRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutRunRequest(_message.Message):
     """The request message of `GetPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_ID_FIELD_NUMBER: builtins.int
-    run_id: builtins.str
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
     """The ID of the run. Required."""
     def _unary_response(self) -> GetPayoutRunResponse: ...
     def __init__(
         self,
         *,
-        run_id: builtins.str = ...,
+        run_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["run_id", b"run_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run_id", b"run_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutRunRequest: typing_extensions.TypeAlias = GetPayoutRunRequest
+Global___GetPayoutRunRequest: _TypeAlias = GetPayoutRunRequest  # noqa: Y015
 
-@typing.final
-class GetPayoutRunResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutRunResponse(_message.Message):
     """The response message of `GetPayoutRun`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_FIELD_NUMBER: builtins.int
-    @property
+    RUN_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def run(self) -> Global___PayoutRun:
         """The run."""
 
@@ -1191,29 +1285,32 @@ class GetPayoutRunResponse(google.protobuf.message.Message):
         *,
         run: Global___PayoutRun | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["run", b"run"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["run", b"run"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run", b"run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutRunResponse: typing_extensions.TypeAlias = GetPayoutRunResponse
+Global___GetPayoutRunResponse: _TypeAlias = GetPayoutRunResponse  # noqa: Y015
 
-@typing.final
-class ListPayoutsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListPayoutsRequest(_message.Message):
     """The request message of `ListPayouts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    STATES_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    run_id: builtins.str
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    STATES_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
     """Only the payouts of this run."""
-    user: builtins.str
+    user: _builtins.str
     """Only the payouts of this user."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous response, or empty for the first page."""
-    @property
-    def states(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___PayoutState.ValueType]:
+    @_builtins.property
+    def states(self) -> _containers.RepeatedScalarFieldContainer[Global___PayoutState.ValueType]:
         """Only the payouts in one of these states."""
 
     def _unary_response(self) -> ListPayoutsResponse: ...
@@ -1221,412 +1318,467 @@ class ListPayoutsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        run_id: builtins.str = ...,
-        user: builtins.str = ...,
-        states: collections.abc.Iterable[Global___PayoutState.ValueType] | None = ...,
-        page_token: builtins.str = ...,
+        run_id: _builtins.str = ...,
+        user: _builtins.str = ...,
+        states: _abc.Iterable[Global___PayoutState.ValueType] | None = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page_token", b"page_token", "run_id", b"run_id", "states", b"states", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_token", b"page_token", "run_id", b"run_id", "states", b"states", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPayoutsRequest: typing_extensions.TypeAlias = ListPayoutsRequest
+Global___ListPayoutsRequest: _TypeAlias = ListPayoutsRequest  # noqa: Y015
 
-@typing.final
-class ListPayoutsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListPayoutsResponse(_message.Message):
     """The response message of `ListPayouts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYOUTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    PAYOUTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token of the next page, or empty if this page is the last."""
-    @property
-    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+    @_builtins.property
+    def payouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """The payouts."""
 
     def __init__(
         self,
         *,
-        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
-        next_page_token: builtins.str = ...,
+        payouts: _abc.Iterable[Global___Payout] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "payouts", b"payouts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "payouts", b"payouts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListPayoutsResponse: typing_extensions.TypeAlias = ListPayoutsResponse
+Global___ListPayoutsResponse: _TypeAlias = ListPayoutsResponse  # noqa: Y015
 
-@typing.final
-class DownloadPayoutFileRequest(google.protobuf.message.Message):
+@_typing.final
+class DownloadPayoutFileRequest(_message.Message):
     """The request message of `DownloadPayoutFile`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    KNOWN_DOWNLOADS_FIELD_NUMBER: builtins.int
-    run_id: builtins.str
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    KNOWN_DOWNLOADS_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
     """The ID of the run. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
-    known_downloads: builtins.int
+    known_downloads: _builtins.int
     """The number of earlier downloads that the caller knows of. If it is set, any other number is refused."""
     def _unary_response(self) -> DownloadPayoutFileResponse: ...
     def __init__(
         self,
         *,
-        run_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        known_downloads: builtins.int | None = ...,
+        run_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        known_downloads: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_known_downloads", b"_known_downloads", "known_downloads", b"known_downloads"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_known_downloads", b"_known_downloads", "actor", b"actor", "known_downloads", b"known_downloads", "run_id", b"run_id"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_known_downloads", b"_known_downloads"]) -> typing.Literal["known_downloads"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_known_downloads", b"_known_downloads", "known_downloads", b"known_downloads"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_downloads", b"_known_downloads", "actor", b"actor", "known_downloads", b"known_downloads", "run_id", b"run_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__known_downloads: _TypeAlias = _typing.Literal["known_downloads"]  # noqa: Y015
+    _WhichOneofArgType__known_downloads: _TypeAlias = _typing.Literal["_known_downloads", b"_known_downloads"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__known_downloads) -> _WhichOneofReturnType__known_downloads | None: ...
 
-Global___DownloadPayoutFileRequest: typing_extensions.TypeAlias = DownloadPayoutFileRequest
+Global___DownloadPayoutFileRequest: _TypeAlias = DownloadPayoutFileRequest  # noqa: Y015
 
-@typing.final
-class DownloadPayoutFileResponse(google.protobuf.message.Message):
+@_typing.final
+class DownloadPayoutFileResponse(_message.Message):
     """The response message of `DownloadPayoutFile`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CONTENT_FIELD_NUMBER: builtins.int
-    FILE_NAME_FIELD_NUMBER: builtins.int
-    EARLIER_DOWNLOADS_FIELD_NUMBER: builtins.int
-    content: builtins.bytes
+    CONTENT_FIELD_NUMBER: _builtins.int
+    FILE_NAME_FIELD_NUMBER: _builtins.int
+    EARLIER_DOWNLOADS_FIELD_NUMBER: _builtins.int
+    content: _builtins.bytes
     """The file."""
-    file_name: builtins.str
+    file_name: _builtins.str
     """A name under which to save the file."""
-    @property
-    def earlier_downloads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___PayoutDownload]:
+    @_builtins.property
+    def earlier_downloads(self) -> _containers.RepeatedCompositeFieldContainer[Global___PayoutDownload]:
         """The earlier downloads, oldest first."""
 
     def __init__(
         self,
         *,
-        content: builtins.bytes = ...,
-        file_name: builtins.str = ...,
-        earlier_downloads: collections.abc.Iterable[Global___PayoutDownload] | None = ...,
+        content: _builtins.bytes = ...,
+        file_name: _builtins.str = ...,
+        earlier_downloads: _abc.Iterable[Global___PayoutDownload] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["content", b"content", "earlier_downloads", b"earlier_downloads", "file_name", b"file_name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "earlier_downloads", b"earlier_downloads", "file_name", b"file_name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DownloadPayoutFileResponse: typing_extensions.TypeAlias = DownloadPayoutFileResponse
+Global___DownloadPayoutFileResponse: _TypeAlias = DownloadPayoutFileResponse  # noqa: Y015
 
-@typing.final
-class RecordShipmentRequest(google.protobuf.message.Message):
+@_typing.final
+class RecordShipmentRequest(_message.Message):
     """The request message of `RecordShipment`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIMELINE_FIELD_NUMBER: builtins.int
-    SERIAL_FIELD_NUMBER: builtins.int
-    timeline: builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    timeline: _builtins.int
     """The timeline of the shipped commit log."""
-    serial: builtins.int
+    serial: _builtins.int
     """The serial number at its end, which counts the commits that have changed data outside the hash chain."""
     def _unary_response(self) -> RecordShipmentResponse: ...
     def __init__(
         self,
         *,
-        timeline: builtins.int = ...,
-        serial: builtins.int = ...,
+        timeline: _builtins.int = ...,
+        serial: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["serial", b"serial", "timeline", b"timeline"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["serial", b"serial", "timeline", b"timeline"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecordShipmentRequest: typing_extensions.TypeAlias = RecordShipmentRequest
+Global___RecordShipmentRequest: _TypeAlias = RecordShipmentRequest  # noqa: Y015
 
-@typing.final
-class RecordShipmentResponse(google.protobuf.message.Message):
+@_typing.final
+class RecordShipmentResponse(_message.Message):
     """The response message of `RecordShipment`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecordShipmentResponse: typing_extensions.TypeAlias = RecordShipmentResponse
+Global___RecordShipmentResponse: _TypeAlias = RecordShipmentResponse  # noqa: Y015
 
-@typing.final
-class ResolvePayoutsRequest(google.protobuf.message.Message):
+@_typing.final
+class ResolvePayoutsRequest(_message.Message):
     """The request message of `ResolvePayouts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYOUT_IDS_FIELD_NUMBER: builtins.int
-    RUN_ID_FIELD_NUMBER: builtins.int
-    RESOLUTION_FIELD_NUMBER: builtins.int
-    IS_CASH_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    UNDOWNLOADED_RUN_IDS_FIELD_NUMBER: builtins.int
-    ACCEPT_LOSS_FIELD_NUMBER: builtins.int
-    LOSS_MINOR_FIELD_NUMBER: builtins.int
-    UNRELATED_DEBIT_IDS_FIELD_NUMBER: builtins.int
-    run_id: builtins.str
+    PAYOUT_IDS_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
+    RESOLUTION_FIELD_NUMBER: _builtins.int
+    IS_CASH_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    UNDOWNLOADED_RUN_IDS_FIELD_NUMBER: _builtins.int
+    ACCEPT_LOSS_FIELD_NUMBER: _builtins.int
+    LOSS_MINOR_FIELD_NUMBER: _builtins.int
+    UNRELATED_DEBIT_IDS_FIELD_NUMBER: _builtins.int
+    run_id: _builtins.str
     """The run whose open payouts are all resolved. `BANK_DID_NOT_PAY` applies to those in doubt, and so does
     `BANK_PAID` if the run has had any.
     """
     resolution: Global___PayoutResolution.ValueType
     """What has become of them. Required."""
-    is_cash: builtins.bool
+    is_cash: _builtins.bool
     """True if they were paid by hand in cash."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
-    accept_loss: builtins.bool
+    accept_loss: _builtins.bool
     """It must be false, because a loss needs `loss_minor`. Only a stored proposal can have it."""
-    loss_minor: builtins.int
+    loss_minor: _builtins.int
     """What the wallets lack of the discarded withdrawals in total, in minor units, if that is to be recorded as a loss.
     Any other amount is refused. If it is 0, those payouts stay in doubt.
     """
-    @property
-    def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payout_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The payouts to resolve. Give either these or `run_id`."""
 
-    @property
-    def undownloaded_run_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def undownloaded_run_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The request is refused if the file of one of these runs has been downloaded. A proposal adds each run that its
         approver is told has not been downloaded.
         """
 
-    @property
-    def unrelated_debit_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def unrelated_debit_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The debits that staff have checked, and that have paid none of these payouts although they seem to."""
 
     def _unary_response(self) -> ResolvePayoutsResponse: ...
     def __init__(
         self,
         *,
-        payout_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        run_id: builtins.str = ...,
+        payout_ids: _abc.Iterable[_builtins.str] | None = ...,
+        run_id: _builtins.str = ...,
         resolution: Global___PayoutResolution.ValueType = ...,
-        is_cash: builtins.bool = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
-        undownloaded_run_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        accept_loss: builtins.bool = ...,
-        loss_minor: builtins.int = ...,
-        unrelated_debit_ids: collections.abc.Iterable[builtins.str] | None = ...,
+        is_cash: _builtins.bool = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        undownloaded_run_ids: _abc.Iterable[_builtins.str] | None = ...,
+        accept_loss: _builtins.bool = ...,
+        loss_minor: _builtins.int = ...,
+        unrelated_debit_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accept_loss", b"accept_loss", "actor", b"actor", "is_cash", b"is_cash", "loss_minor", b"loss_minor", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids", "unrelated_debit_ids", b"unrelated_debit_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accept_loss", b"accept_loss", "actor", b"actor", "is_cash", b"is_cash", "loss_minor", b"loss_minor", "payout_ids", b"payout_ids", "reason", b"reason", "resolution", b"resolution", "run_id", b"run_id", "undownloaded_run_ids", b"undownloaded_run_ids", "unrelated_debit_ids", b"unrelated_debit_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolvePayoutsRequest: typing_extensions.TypeAlias = ResolvePayoutsRequest
+Global___ResolvePayoutsRequest: _TypeAlias = ResolvePayoutsRequest  # noqa: Y015
 
-@typing.final
-class ResolvePayoutsResponse(google.protobuf.message.Message):
+@_typing.final
+class ResolvePayoutsResponse(_message.Message):
     """The response message of `ResolvePayouts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYOUTS_FIELD_NUMBER: builtins.int
-    @property
-    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+    PAYOUTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """The resolved payouts."""
 
     def __init__(
         self,
         *,
-        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        payouts: _abc.Iterable[Global___Payout] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payouts", b"payouts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payouts", b"payouts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolvePayoutsResponse: typing_extensions.TypeAlias = ResolvePayoutsResponse
+Global___ResolvePayoutsResponse: _TypeAlias = ResolvePayoutsResponse  # noqa: Y015
 
-@typing.final
-class RecoveryReview(google.protobuf.message.Message):
+@_typing.final
+class RecoveryReview(_message.Message):
     """What staff must check before a bank's first run after a recovery that has lost records."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HISTORY_ENDS_AT_FIELD_NUMBER: builtins.int
-    RECOVERED_AT_FIELD_NUMBER: builtins.int
-    DEBITS_FIELD_NUMBER: builtins.int
-    MISSING_THROUGH_FIELD_NUMBER: builtins.int
-    IS_COVERED_FIELD_NUMBER: builtins.int
-    CONFIRMATION_FIELD_NUMBER: builtins.int
-    missing_through: builtins.str
+    HISTORY_ENDS_AT_FIELD_NUMBER: _builtins.int
+    RECOVERED_AT_FIELD_NUMBER: _builtins.int
+    DEBITS_FIELD_NUMBER: _builtins.int
+    MISSING_THROUGH_FIELD_NUMBER: _builtins.int
+    IS_COVERED_FIELD_NUMBER: _builtins.int
+    CONFIRMATION_FIELD_NUMBER: _builtins.int
+    missing_through: _builtins.str
     """The day through which statements must still be imported, written `YYYY-MM-DD`, or empty."""
-    is_covered: builtins.bool
+    is_covered: _builtins.bool
     """True if the imported statements show every entry since the history ends."""
-    confirmation: builtins.str
+    confirmation: _builtins.str
     """The value for `recovery_confirmation` in `StartPayoutRunRequest`. It changes when a debit is added."""
-    @property
-    def history_ends_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def history_ends_at(self) -> _timestamp_pb2.Timestamp:
         """When the recovered history ends."""
 
-    @property
-    def recovered_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def recovered_at(self) -> _timestamp_pb2.Timestamp:
         """When the cluster was recovered."""
 
-    @property
-    def debits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_statement_pb2.BankTransfer]:
+    @_builtins.property
+    def debits(self) -> _containers.RepeatedCompositeFieldContainer[_bank_statement_pb2.BankTransfer]:
         """The debits since the day on which the history ends that concern no payout, oldest first, up to 5,000."""
 
     def __init__(
         self,
         *,
-        history_ends_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        recovered_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        debits: collections.abc.Iterable[interbank.v1.bank_statement_pb2.BankTransfer] | None = ...,
-        missing_through: builtins.str = ...,
-        is_covered: builtins.bool = ...,
-        confirmation: builtins.str = ...,
+        history_ends_at: _timestamp_pb2.Timestamp | None = ...,
+        recovered_at: _timestamp_pb2.Timestamp | None = ...,
+        debits: _abc.Iterable[_bank_statement_pb2.BankTransfer] | None = ...,
+        missing_through: _builtins.str = ...,
+        is_covered: _builtins.bool = ...,
+        confirmation: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["history_ends_at", b"history_ends_at", "recovered_at", b"recovered_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["confirmation", b"confirmation", "debits", b"debits", "history_ends_at", b"history_ends_at", "is_covered", b"is_covered", "missing_through", b"missing_through", "recovered_at", b"recovered_at"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history_ends_at", b"history_ends_at", "recovered_at", b"recovered_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmation", b"confirmation", "debits", b"debits", "history_ends_at", b"history_ends_at", "is_covered", b"is_covered", "missing_through", b"missing_through", "recovered_at", b"recovered_at"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecoveryReview: typing_extensions.TypeAlias = RecoveryReview
+Global___RecoveryReview: _TypeAlias = RecoveryReview  # noqa: Y015
 
-@typing.final
-class GetPayoutEvidenceRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutEvidenceRequest(_message.Message):
     """The request message of `GetPayoutEvidence`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The bank. Required."""
     def _unary_response(self) -> GetPayoutEvidenceResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
+        bank: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutEvidenceRequest: typing_extensions.TypeAlias = GetPayoutEvidenceRequest
+Global___GetPayoutEvidenceRequest: _TypeAlias = GetPayoutEvidenceRequest  # noqa: Y015
 
-@typing.final
-class GetPayoutEvidenceResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPayoutEvidenceResponse(_message.Message):
     """The response message of `GetPayoutEvidence`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: builtins.int
-    CREDITS_FIELD_NUMBER: builtins.int
-    PAYOUTS_FIELD_NUMBER: builtins.int
-    RECOVERY_FIELD_NUMBER: builtins.int
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_statement_pb2.BankTransfer]:
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    CREDITS_FIELD_NUMBER: _builtins.int
+    PAYOUTS_FIELD_NUMBER: _builtins.int
+    RECOVERY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[_bank_statement_pb2.BankTransfer]:
         """The open reversals, and the open debits that contradict the payouts, oldest first, up to 5,000. No new run starts
         while there is one.
         """
 
-    @property
-    def credits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_statement_pb2.BankTransfer]:
+    @_builtins.property
+    def credits(self) -> _containers.RepeatedCompositeFieldContainer[_bank_statement_pb2.BankTransfer]:
         """If `entries` has such a debit, the open credits that name a payout without matching it. They may offset a debit."""
 
-    @property
-    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+    @_builtins.property
+    def payouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """If `entries` has such a debit, the payouts that it may have paid."""
 
-    @property
+    @_builtins.property
     def recovery(self) -> Global___RecoveryReview:
         """It is set until a run has been started after a recovery that has lost records."""
 
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[interbank.v1.bank_statement_pb2.BankTransfer] | None = ...,
-        credits: collections.abc.Iterable[interbank.v1.bank_statement_pb2.BankTransfer] | None = ...,
-        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        entries: _abc.Iterable[_bank_statement_pb2.BankTransfer] | None = ...,
+        credits: _abc.Iterable[_bank_statement_pb2.BankTransfer] | None = ...,
+        payouts: _abc.Iterable[Global___Payout] | None = ...,
         recovery: Global___RecoveryReview | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["recovery", b"recovery"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["credits", b"credits", "entries", b"entries", "payouts", b"payouts", "recovery", b"recovery"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credits", b"credits", "entries", b"entries", "payouts", b"payouts", "recovery", b"recovery"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPayoutEvidenceResponse: typing_extensions.TypeAlias = GetPayoutEvidenceResponse
+Global___GetPayoutEvidenceResponse: _TypeAlias = GetPayoutEvidenceResponse  # noqa: Y015
 
-@typing.final
-class DebitPart(google.protobuf.message.Message):
+@_typing.final
+class DebitPart(_message.Message):
     """The part of a debit that has paid the owner of an account, and that is still in her wallet."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account, written `user@BANK`."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount, in minor units."""
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        amount_minor: builtins.int = ...,
+        account: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "amount_minor", b"amount_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DebitPart: typing_extensions.TypeAlias = DebitPart
+Global___DebitPart: _TypeAlias = DebitPart  # noqa: Y015
 
-@typing.final
-class ResolveDebitsRequest(google.protobuf.message.Message):
+@_typing.final
+class ResolveDebitsRequest(_message.Message):
     """The request message of `ResolveDebits`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRY_IDS_FIELD_NUMBER: builtins.int
-    WITHDRAWALS_FIELD_NUMBER: builtins.int
-    PAYOUT_IDS_FIELD_NUMBER: builtins.int
-    LOSS_MINOR_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    loss_minor: builtins.int
+    ENTRY_IDS_FIELD_NUMBER: _builtins.int
+    WITHDRAWALS_FIELD_NUMBER: _builtins.int
+    PAYOUT_IDS_FIELD_NUMBER: _builtins.int
+    LOSS_MINOR_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    loss_minor: _builtins.int
     """The rest of the debits, which the operator bears, in minor units."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
     token, it is ignored and the token's user is recorded instead.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """The reason, for the approver and the audit log: up to 140 characters on one line."""
-    @property
-    def entry_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def entry_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of up to 5,000 `entries` and `credits` of one bank's `GetPayoutEvidenceResponse`. Required."""
 
-    @property
-    def withdrawals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DebitPart]:
+    @_builtins.property
+    def withdrawals(self) -> _containers.RepeatedCompositeFieldContainer[Global___DebitPart]:
         """The parts to withdraw, at most one for each account. Each is recorded as a payout that the bank has paid."""
 
-    @property
-    def payout_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def payout_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The payouts that the debits have paid, and whose money has already left the wallets. They are recorded as paid."""
 
     def _unary_response(self) -> ResolveDebitsResponse: ...
     def __init__(
         self,
         *,
-        entry_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        withdrawals: collections.abc.Iterable[Global___DebitPart] | None = ...,
-        payout_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        loss_minor: builtins.int = ...,
-        actor: builtins.str = ...,
-        reason: builtins.str = ...,
+        entry_ids: _abc.Iterable[_builtins.str] | None = ...,
+        withdrawals: _abc.Iterable[Global___DebitPart] | None = ...,
+        payout_ids: _abc.Iterable[_builtins.str] | None = ...,
+        loss_minor: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "entry_ids", b"entry_ids", "loss_minor", b"loss_minor", "payout_ids", b"payout_ids", "reason", b"reason", "withdrawals", b"withdrawals"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "entry_ids", b"entry_ids", "loss_minor", b"loss_minor", "payout_ids", b"payout_ids", "reason", b"reason", "withdrawals", b"withdrawals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveDebitsRequest: typing_extensions.TypeAlias = ResolveDebitsRequest
+Global___ResolveDebitsRequest: _TypeAlias = ResolveDebitsRequest  # noqa: Y015
 
-@typing.final
-class ResolveDebitsResponse(google.protobuf.message.Message):
+@_typing.final
+class ResolveDebitsResponse(_message.Message):
     """The response message of `ResolveDebits`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAYOUTS_FIELD_NUMBER: builtins.int
-    @property
-    def payouts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Payout]:
+    PAYOUTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def payouts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Payout]:
         """The payouts that the debits have paid, including one for each withdrawal."""
 
     def __init__(
         self,
         *,
-        payouts: collections.abc.Iterable[Global___Payout] | None = ...,
+        payouts: _abc.Iterable[Global___Payout] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["payouts", b"payouts"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["payouts", b"payouts"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResolveDebitsResponse: typing_extensions.TypeAlias = ResolveDebitsResponse
+Global___ResolveDebitsResponse: _TypeAlias = ResolveDebitsResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import payout_pb2 as interbank_dot_v1_dot_payout__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/payout_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/payout_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PayoutServiceStub(object):
+class PayoutServiceStub:
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -126,7 +126,7 @@ class PayoutServiceStub(object):
                 _registered_method=True)
 
 
-class PayoutServiceServicer(object):
+class PayoutServiceServicer:
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -436,7 +436,7 @@ def add_PayoutServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PayoutService(object):
+class PayoutService:
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of

@@ -3,301 +3,30 @@
 isort:skip_file
 The API with which members and stalls are paid out to their real bank accounts."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.payout_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import payout_pb2 as _payout_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_PayoutServiceGetPayoutStatusType = typing_extensions.TypeVar(
-    '_PayoutServiceGetPayoutStatusType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutStatusRequest,
-        interbank.v1.payout_pb2.GetPayoutStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutStatusRequest,
-        interbank.v1.payout_pb2.GetPayoutStatusResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutStatusRequest,
-        interbank.v1.payout_pb2.GetPayoutStatusResponse,
-    ],
-)
 
-_PayoutServiceRequestPayoutType = typing_extensions.TypeVar(
-    '_PayoutServiceRequestPayoutType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RequestPayoutRequest,
-        interbank.v1.payout_pb2.RequestPayoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RequestPayoutRequest,
-        interbank.v1.payout_pb2.RequestPayoutResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RequestPayoutRequest,
-        interbank.v1.payout_pb2.RequestPayoutResponse,
-    ],
-)
-
-_PayoutServiceCancelPayoutRequestType = typing_extensions.TypeVar(
-    '_PayoutServiceCancelPayoutRequestType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.CancelPayoutRequestRequest,
-        interbank.v1.payout_pb2.CancelPayoutRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.CancelPayoutRequestRequest,
-        interbank.v1.payout_pb2.CancelPayoutRequestResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.CancelPayoutRequestRequest,
-        interbank.v1.payout_pb2.CancelPayoutRequestResponse,
-    ],
-)
-
-_PayoutServiceGetPayoutDestinationType = typing_extensions.TypeVar(
-    '_PayoutServiceGetPayoutDestinationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.GetPayoutDestinationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.GetPayoutDestinationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.GetPayoutDestinationResponse,
-    ],
-)
-
-_PayoutServiceSetPayoutDestinationType = typing_extensions.TypeVar(
-    '_PayoutServiceSetPayoutDestinationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.SetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.SetPayoutDestinationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.SetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.SetPayoutDestinationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.SetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.SetPayoutDestinationResponse,
-    ],
-)
-
-_PayoutServicePreviewPayoutRunType = typing_extensions.TypeVar(
-    '_PayoutServicePreviewPayoutRunType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PreviewPayoutRunRequest,
-        interbank.v1.payout_pb2.PreviewPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PreviewPayoutRunRequest,
-        interbank.v1.payout_pb2.PreviewPayoutRunResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PreviewPayoutRunRequest,
-        interbank.v1.payout_pb2.PreviewPayoutRunResponse,
-    ],
-)
-
-_PayoutServicePlanPayoutRunType = typing_extensions.TypeVar(
-    '_PayoutServicePlanPayoutRunType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PlanPayoutRunRequest,
-        interbank.v1.payout_pb2.PlanPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PlanPayoutRunRequest,
-        interbank.v1.payout_pb2.PlanPayoutRunResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PlanPayoutRunRequest,
-        interbank.v1.payout_pb2.PlanPayoutRunResponse,
-    ],
-)
-
-_PayoutServiceStartPayoutRunType = typing_extensions.TypeVar(
-    '_PayoutServiceStartPayoutRunType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.StartPayoutRunRequest,
-        interbank.v1.payout_pb2.StartPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.StartPayoutRunRequest,
-        interbank.v1.payout_pb2.StartPayoutRunResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.StartPayoutRunRequest,
-        interbank.v1.payout_pb2.StartPayoutRunResponse,
-    ],
-)
-
-_PayoutServiceAbandonPayoutRunType = typing_extensions.TypeVar(
-    '_PayoutServiceAbandonPayoutRunType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
-        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
-        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
-        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
-    ],
-)
-
-_PayoutServiceListPayoutRunsType = typing_extensions.TypeVar(
-    '_PayoutServiceListPayoutRunsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutRunsRequest,
-        interbank.v1.payout_pb2.ListPayoutRunsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutRunsRequest,
-        interbank.v1.payout_pb2.ListPayoutRunsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutRunsRequest,
-        interbank.v1.payout_pb2.ListPayoutRunsResponse,
-    ],
-)
-
-_PayoutServiceGetPayoutRunType = typing_extensions.TypeVar(
-    '_PayoutServiceGetPayoutRunType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutRunRequest,
-        interbank.v1.payout_pb2.GetPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutRunRequest,
-        interbank.v1.payout_pb2.GetPayoutRunResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutRunRequest,
-        interbank.v1.payout_pb2.GetPayoutRunResponse,
-    ],
-)
-
-_PayoutServiceListPayoutsType = typing_extensions.TypeVar(
-    '_PayoutServiceListPayoutsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutsRequest,
-        interbank.v1.payout_pb2.ListPayoutsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutsRequest,
-        interbank.v1.payout_pb2.ListPayoutsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutsRequest,
-        interbank.v1.payout_pb2.ListPayoutsResponse,
-    ],
-)
-
-_PayoutServiceDownloadPayoutFileType = typing_extensions.TypeVar(
-    '_PayoutServiceDownloadPayoutFileType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.DownloadPayoutFileRequest,
-        interbank.v1.payout_pb2.DownloadPayoutFileResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.DownloadPayoutFileRequest,
-        interbank.v1.payout_pb2.DownloadPayoutFileResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.DownloadPayoutFileRequest,
-        interbank.v1.payout_pb2.DownloadPayoutFileResponse,
-    ],
-)
-
-_PayoutServiceRecordShipmentType = typing_extensions.TypeVar(
-    '_PayoutServiceRecordShipmentType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RecordShipmentRequest,
-        interbank.v1.payout_pb2.RecordShipmentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RecordShipmentRequest,
-        interbank.v1.payout_pb2.RecordShipmentResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RecordShipmentRequest,
-        interbank.v1.payout_pb2.RecordShipmentResponse,
-    ],
-)
-
-_PayoutServiceResolvePayoutsType = typing_extensions.TypeVar(
-    '_PayoutServiceResolvePayoutsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolvePayoutsRequest,
-        interbank.v1.payout_pb2.ResolvePayoutsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolvePayoutsRequest,
-        interbank.v1.payout_pb2.ResolvePayoutsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolvePayoutsRequest,
-        interbank.v1.payout_pb2.ResolvePayoutsResponse,
-    ],
-)
-
-_PayoutServiceGetPayoutEvidenceType = typing_extensions.TypeVar(
-    '_PayoutServiceGetPayoutEvidenceType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
-        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
-        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
-        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
-    ],
-)
-
-_PayoutServiceResolveDebitsType = typing_extensions.TypeVar(
-    '_PayoutServiceResolveDebitsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolveDebitsRequest,
-        interbank.v1.payout_pb2.ResolveDebitsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolveDebitsRequest,
-        interbank.v1.payout_pb2.ResolveDebitsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolveDebitsRequest,
-        interbank.v1.payout_pb2.ResolveDebitsResponse,
-    ],
-)
-
-class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _PayoutServiceRequestPayoutType, _PayoutServiceCancelPayoutRequestType, _PayoutServiceGetPayoutDestinationType, _PayoutServiceSetPayoutDestinationType, _PayoutServicePreviewPayoutRunType, _PayoutServicePlanPayoutRunType, _PayoutServiceStartPayoutRunType, _PayoutServiceAbandonPayoutRunType, _PayoutServiceListPayoutRunsType, _PayoutServiceGetPayoutRunType, _PayoutServiceListPayoutsType, _PayoutServiceDownloadPayoutFileType, _PayoutServiceRecordShipmentType, _PayoutServiceResolvePayoutsType, _PayoutServiceGetPayoutEvidenceType, _PayoutServiceResolveDebitsType]):
+class PayoutServiceStub:
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -305,154 +34,13 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     the bank has sent each of them.
     """
 
-    @typing.overload
-    def __init__(self: PayoutServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutStatusRequest,
-            interbank.v1.payout_pb2.GetPayoutStatusResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.RequestPayoutRequest,
-            interbank.v1.payout_pb2.RequestPayoutResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.CancelPayoutRequestRequest,
-            interbank.v1.payout_pb2.CancelPayoutRequestResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutDestinationRequest,
-            interbank.v1.payout_pb2.GetPayoutDestinationResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.SetPayoutDestinationRequest,
-            interbank.v1.payout_pb2.SetPayoutDestinationResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.PreviewPayoutRunRequest,
-            interbank.v1.payout_pb2.PreviewPayoutRunResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.PlanPayoutRunRequest,
-            interbank.v1.payout_pb2.PlanPayoutRunResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.StartPayoutRunRequest,
-            interbank.v1.payout_pb2.StartPayoutRunResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.AbandonPayoutRunRequest,
-            interbank.v1.payout_pb2.AbandonPayoutRunResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ListPayoutRunsRequest,
-            interbank.v1.payout_pb2.ListPayoutRunsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutRunRequest,
-            interbank.v1.payout_pb2.GetPayoutRunResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ListPayoutsRequest,
-            interbank.v1.payout_pb2.ListPayoutsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.DownloadPayoutFileRequest,
-            interbank.v1.payout_pb2.DownloadPayoutFileResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.RecordShipmentRequest,
-            interbank.v1.payout_pb2.RecordShipmentResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ResolvePayoutsRequest,
-            interbank.v1.payout_pb2.ResolvePayoutsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
-            interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ResolveDebitsRequest,
-            interbank.v1.payout_pb2.ResolveDebitsResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: PayoutServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutStatusRequest,
-            interbank.v1.payout_pb2.GetPayoutStatusResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.RequestPayoutRequest,
-            interbank.v1.payout_pb2.RequestPayoutResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.CancelPayoutRequestRequest,
-            interbank.v1.payout_pb2.CancelPayoutRequestResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutDestinationRequest,
-            interbank.v1.payout_pb2.GetPayoutDestinationResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.SetPayoutDestinationRequest,
-            interbank.v1.payout_pb2.SetPayoutDestinationResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.PreviewPayoutRunRequest,
-            interbank.v1.payout_pb2.PreviewPayoutRunResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.PlanPayoutRunRequest,
-            interbank.v1.payout_pb2.PlanPayoutRunResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.StartPayoutRunRequest,
-            interbank.v1.payout_pb2.StartPayoutRunResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.AbandonPayoutRunRequest,
-            interbank.v1.payout_pb2.AbandonPayoutRunResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ListPayoutRunsRequest,
-            interbank.v1.payout_pb2.ListPayoutRunsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutRunRequest,
-            interbank.v1.payout_pb2.GetPayoutRunResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ListPayoutsRequest,
-            interbank.v1.payout_pb2.ListPayoutsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.DownloadPayoutFileRequest,
-            interbank.v1.payout_pb2.DownloadPayoutFileResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.RecordShipmentRequest,
-            interbank.v1.payout_pb2.RecordShipmentResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ResolvePayoutsRequest,
-            interbank.v1.payout_pb2.ResolvePayoutsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
-            interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.payout_pb2.ResolveDebitsRequest,
-            interbank.v1.payout_pb2.ResolveDebitsResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetPayoutStatus: _PayoutServiceGetPayoutStatusType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PayoutServiceAsyncStub: ...
+    GetPayoutStatus: _grpc.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutStatusRequest, _payout_pb2.GetPayoutStatusResponse]
     """Returns the caller's destination, with her open request, and her latest payouts."""
-
-    RequestPayout: _PayoutServiceRequestPayoutType
+    RequestPayout: _grpc.UnaryUnaryMultiCallable[_payout_pb2.RequestPayoutRequest, _payout_pb2.RequestPayoutResponse]
     """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money. The caller must
     send her password, or confirm the call with her passkey (see `PasskeyService`).
 
@@ -464,21 +52,17 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
       or the caller logs in at a provider and has no passkey.
     - `UNAVAILABLE`: the bank is unavailable.
     """
-
-    CancelPayoutRequest: _PayoutServiceCancelPayoutRequestType
+    CancelPayoutRequest: _grpc.UnaryUnaryMultiCallable[_payout_pb2.CancelPayoutRequestRequest, _payout_pb2.CancelPayoutRequestResponse]
     """Withdraws the caller's open request, if she has one, and erases its destination. It changes nothing if a run
     has withdrawn her money, or may be doing so, and the response then says that.
     """
-
-    GetPayoutDestination: _PayoutServiceGetPayoutDestinationType
+    GetPayoutDestination: _grpc.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutDestinationRequest, _payout_pb2.GetPayoutDestinationResponse]
     """Returns the destination of a user."""
-
-    SetPayoutDestination: _PayoutServiceSetPayoutDestinationType
+    SetPayoutDestination: _grpc.UnaryUnaryMultiCallable[_payout_pb2.SetPayoutDestinationRequest, _payout_pb2.SetPayoutDestinationResponse]
     """Sets the destination of a stall, or of a member who has left and is owed money. A request with neither an
     IBAN nor a holder removes the destination of any user.
     """
-
-    PreviewPayoutRun: _PayoutServicePreviewPayoutRunType
+    PreviewPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.PreviewPayoutRunRequest, _payout_pb2.PreviewPayoutRunResponse]
     """Returns whom a run would pay, and whom it would leave out. It changes nothing.
 
     Errors:
@@ -488,8 +72,7 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     - `FAILED_PRECONDITION`: the window is still open.
     - `UNAVAILABLE`: the bank is unavailable.
     """
-
-    PlanPayoutRun: _PayoutServicePlanPayoutRunType
+    PlanPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.PlanPayoutRunRequest, _payout_pb2.PlanPayoutRunResponse]
     """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
     most its bank's `payouts_per_run` payouts. It lapses after two days, or when a later plan for the same bank and
     window is started.
@@ -497,8 +80,7 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
     `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
     """
-
-    StartPayoutRun: _PayoutServiceStartPayoutRunType
+    StartPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.StartPayoutRunRequest, _payout_pb2.StartPayoutRunResponse]
     """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
     request has ended, if its owner is now owed less, or if its bank declines the withdrawal.
 
@@ -512,8 +94,7 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
       in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
     """
-
-    AbandonPayoutRun: _PayoutServiceAbandonPayoutRunType
+    AbandonPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.AbandonPayoutRunRequest, _payout_pb2.AbandonPayoutRunResponse]
     """Seals a started run without withdrawing any more money. It waits until every withdrawal in flight is decided,
     and leaves out the payouts that have not been withdrawn.
 
@@ -524,19 +105,15 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
       waiting for a second operator (see `ProposalService`).
     - `UNAVAILABLE`: the outcome of a withdrawal is not known yet. Repeat the request.
     """
-
-    ListPayoutRuns: _PayoutServiceListPayoutRunsType
+    ListPayoutRuns: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutRunsRequest, _payout_pb2.ListPayoutRunsResponse]
     """Returns a page of the runs, newest first."""
-
-    GetPayoutRun: _PayoutServiceGetPayoutRunType
+    GetPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutRunRequest, _payout_pb2.GetPayoutRunResponse]
     """Returns one run, or fails with `NOT_FOUND`."""
-
-    ListPayouts: _PayoutServiceListPayoutsType
+    ListPayouts: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutsRequest, _payout_pb2.ListPayoutsResponse]
     """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
     is required. A page may be empty although another one follows.
     """
-
-    DownloadPayoutFile: _PayoutServiceDownloadPayoutFileType
+    DownloadPayoutFile: _grpc.UnaryUnaryMultiCallable[_payout_pb2.DownloadPayoutFileRequest, _payout_pb2.DownloadPayoutFileResponse]
     """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes. For
     a run without a file, whose transfers are made from its spreadsheet, the content is empty.
 
@@ -551,14 +128,12 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
       known to contain the sealed run yet.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
     """
-
-    RecordShipment: _PayoutServiceRecordShipmentType
+    RecordShipment: _grpc.UnaryUnaryMultiCallable[_payout_pb2.RecordShipmentRequest, _payout_pb2.RecordShipmentResponse]
     """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
     were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
     another timeline, or has not reached `serial`.
     """
-
-    ResolvePayouts: _PayoutServiceResolvePayoutsType
+    ResolvePayouts: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ResolvePayoutsRequest, _payout_pb2.ResolvePayoutsResponse]
     """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
 
     An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. An open one
@@ -581,11 +156,9 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
     """
-
-    GetPayoutEvidence: _PayoutServiceGetPayoutEvidenceType
+    GetPayoutEvidence: _grpc.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutEvidenceRequest, _payout_pb2.GetPayoutEvidenceResponse]
     """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
-
-    ResolveDebits: _PayoutServiceResolveDebitsType
+    ResolveDebits: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ResolveDebitsRequest, _payout_pb2.ResolveDebitsResponse]
     """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
     No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
     credits among the entries.
@@ -599,78 +172,8 @@ class PayoutServiceStub(typing.Generic[_PayoutServiceGetPayoutStatusType, _Payou
     - `ABORTED` or `UNAVAILABLE`: some steps are left, and the entries stay open. Repeat the request.
     """
 
-PayoutServiceAsyncStub: typing_extensions.TypeAlias = PayoutServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutStatusRequest,
-        interbank.v1.payout_pb2.GetPayoutStatusResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RequestPayoutRequest,
-        interbank.v1.payout_pb2.RequestPayoutResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.CancelPayoutRequestRequest,
-        interbank.v1.payout_pb2.CancelPayoutRequestResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.GetPayoutDestinationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.SetPayoutDestinationRequest,
-        interbank.v1.payout_pb2.SetPayoutDestinationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PreviewPayoutRunRequest,
-        interbank.v1.payout_pb2.PreviewPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.PlanPayoutRunRequest,
-        interbank.v1.payout_pb2.PlanPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.StartPayoutRunRequest,
-        interbank.v1.payout_pb2.StartPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.AbandonPayoutRunRequest,
-        interbank.v1.payout_pb2.AbandonPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutRunsRequest,
-        interbank.v1.payout_pb2.ListPayoutRunsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutRunRequest,
-        interbank.v1.payout_pb2.GetPayoutRunResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ListPayoutsRequest,
-        interbank.v1.payout_pb2.ListPayoutsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.DownloadPayoutFileRequest,
-        interbank.v1.payout_pb2.DownloadPayoutFileResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.RecordShipmentRequest,
-        interbank.v1.payout_pb2.RecordShipmentResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolvePayoutsRequest,
-        interbank.v1.payout_pb2.ResolvePayoutsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
-        interbank.v1.payout_pb2.GetPayoutEvidenceResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.payout_pb2.ResolveDebitsRequest,
-        interbank.v1.payout_pb2.ResolveDebitsResponse,
-    ],
-]
-
-class PayoutServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class PayoutServiceAsyncStub(PayoutServiceStub):
     """Pays out wallets with one file for the real bank. The gateway serves it.
 
     A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
@@ -678,20 +181,163 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
     the bank has sent each of them.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetPayoutStatus: _aio.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutStatusRequest, _payout_pb2.GetPayoutStatusResponse]  # type: ignore[assignment]
+    """Returns the caller's destination, with her open request, and her latest payouts."""
+    RequestPayout: _aio.UnaryUnaryMultiCallable[_payout_pb2.RequestPayoutRequest, _payout_pb2.RequestPayoutResponse]  # type: ignore[assignment]
+    """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money. The caller must
+    send her password, or confirm the call with her passkey (see `PasskeyService`).
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the IBAN, the holder or the bank is invalid.
+    - `PERMISSION_DENIED`: the password is missing or wrong, or the caller is a merchant or a cashier.
+    - `FAILED_PRECONDITION`: the account is frozen, closed or in a bank's own ledger, the call must be confirmed,
+      or the caller logs in at a provider and has no passkey.
+    - `UNAVAILABLE`: the bank is unavailable.
+    """
+    CancelPayoutRequest: _aio.UnaryUnaryMultiCallable[_payout_pb2.CancelPayoutRequestRequest, _payout_pb2.CancelPayoutRequestResponse]  # type: ignore[assignment]
+    """Withdraws the caller's open request, if she has one, and erases its destination. It changes nothing if a run
+    has withdrawn her money, or may be doing so, and the response then says that.
+    """
+    GetPayoutDestination: _aio.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutDestinationRequest, _payout_pb2.GetPayoutDestinationResponse]  # type: ignore[assignment]
+    """Returns the destination of a user."""
+    SetPayoutDestination: _aio.UnaryUnaryMultiCallable[_payout_pb2.SetPayoutDestinationRequest, _payout_pb2.SetPayoutDestinationResponse]  # type: ignore[assignment]
+    """Sets the destination of a stall, or of a member who has left and is owed money. A request with neither an
+    IBAN nor a holder removes the destination of any user.
+    """
+    PreviewPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.PreviewPayoutRunRequest, _payout_pb2.PreviewPayoutRunResponse]  # type: ignore[assignment]
+    """Returns whom a run would pay, and whom it would leave out. It changes nothing.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the bank is unknown.
+    - `NOT_FOUND`: the window does not exist.
+    - `FAILED_PRECONDITION`: the window is still open.
+    - `UNAVAILABLE`: the bank is unavailable.
+    """
+    PlanPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.PlanPayoutRunRequest, _payout_pb2.PlanPayoutRunResponse]  # type: ignore[assignment]
+    """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
+    most its bank's `payouts_per_run` payouts. It lapses after two days, or when a later plan for the same bank and
+    window is started.
+
+    Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
+    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
+    """
+    StartPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.StartPayoutRunRequest, _payout_pb2.StartPayoutRunResponse]  # type: ignore[assignment]
+    """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
+    request has ended, if its owner is now owed less, or if its bank declines the withdrawal.
+
+    For a started run, it does what is left, which needs approval again. Any operator can ask for that.
+
+    Errors:
+
+    - `NOT_FOUND`: the run does not exist.
+    - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
+      `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
+      in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
+    - `UNAVAILABLE`: some payouts are left. Repeat the request.
+    """
+    AbandonPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.AbandonPayoutRunRequest, _payout_pb2.AbandonPayoutRunResponse]  # type: ignore[assignment]
+    """Seals a started run without withdrawing any more money. It waits until every withdrawal in flight is decided,
+    and leaves out the payouts that have not been withdrawn.
+
+    Errors:
+
+    - `NOT_FOUND`: the run does not exist.
+    - `FAILED_PRECONDITION`: the run has not been started, it was sealed with nothing to abandon, or the request is
+      waiting for a second operator (see `ProposalService`).
+    - `UNAVAILABLE`: the outcome of a withdrawal is not known yet. Repeat the request.
+    """
+    ListPayoutRuns: _aio.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutRunsRequest, _payout_pb2.ListPayoutRunsResponse]  # type: ignore[assignment]
+    """Returns a page of the runs, newest first."""
+    GetPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutRunRequest, _payout_pb2.GetPayoutRunResponse]  # type: ignore[assignment]
+    """Returns one run, or fails with `NOT_FOUND`."""
+    ListPayouts: _aio.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutsRequest, _payout_pb2.ListPayoutsResponse]  # type: ignore[assignment]
+    """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
+    is required. A page may be empty although another one follows.
+    """
+    DownloadPayoutFile: _aio.UnaryUnaryMultiCallable[_payout_pb2.DownloadPayoutFileRequest, _payout_pb2.DownloadPayoutFileResponse]  # type: ignore[assignment]
+    """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes. For
+    a run without a file, whose transfers are made from its spreadsheet, the content is empty.
+
+    Errors:
+
+    - `NOT_FOUND`: the run does not exist.
+    - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
+      payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
+      the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
+    - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
+    - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
+      known to contain the sealed run yet.
+    - `DATA_LOSS`: the records no longer give the file that was sealed.
+    """
+    RecordShipment: _aio.UnaryUnaryMultiCallable[_payout_pb2.RecordShipmentRequest, _payout_pb2.RecordShipmentResponse]  # type: ignore[assignment]
+    """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
+    were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
+    another timeline, or has not reached `serial`.
+    """
+    ResolvePayouts: _aio.UnaryUnaryMultiCallable[_payout_pb2.ResolvePayoutsRequest, _payout_pb2.ResolvePayoutsResponse]  # type: ignore[assignment]
+    """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
+
+    An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. An open one
+    whose file has been downloaded can also be recorded as paid by the bank.
+
+    If a payout in doubt was paid, by the bank or by hand, a discarded withdrawal is made again. Otherwise, its money
+    stays in the wallet or returns to it. The bank transfers that the doubt's freeze has declined are credited first.
+
+    A payout that its wallet cannot cover stays in doubt without `loss_minor`, and also while a bank transfer or a
+    missing statement may still add money to that wallet. If another payout of the account may do so, the answer
+    is stored as `pending_resolution`, and is carried out when that payout is resolved.
+
+    Errors:
+
+    - `NOT_FOUND`: a payout or a run does not exist.
+    - `FAILED_PRECONDITION`: no payout was resolved, because of its state or because its bank has declined, or the
+      request is waiting for a second operator (see `ProposalService`). With the reason `PAYOUTS_STOPPED`, an open
+      reversal may have recalled the money. With `MAYBE_PAID`, each field violation has the ID of a debit that may
+      have paid a payout that would be put back.
+    - `ABORTED`: the same applies to some of the payouts, and the others are resolved.
+    - `UNAVAILABLE`: some payouts are left. Repeat the request.
+    """
+    GetPayoutEvidence: _aio.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutEvidenceRequest, _payout_pb2.GetPayoutEvidenceResponse]  # type: ignore[assignment]
+    """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
+    ResolveDebits: _aio.UnaryUnaryMultiCallable[_payout_pb2.ResolveDebitsRequest, _payout_pb2.ResolveDebitsResponse]  # type: ignore[assignment]
+    """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
+    No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
+    credits among the entries.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the amounts do not add up, or an account is not at the entries' bank.
+    - `NOT_FOUND`: an entry or a payout does not exist.
+    - `FAILED_PRECONDITION`: an entry or a payout cannot be resolved in this way, a wallet cannot cover its
+      withdrawal, or the request is waiting for a second operator (see `ProposalService`).
+    - `ABORTED` or `UNAVAILABLE`: some steps are left, and the entries stay open. Repeat the request.
+    """
+
+class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Pays out wallets with one file for the real bank. The gateway serves it.
+
+    A **payout** is a withdrawal whose money the operator transfers to its owner's IBAN. A **run** is a list of
+    payouts that one operator plans and a second one approves. The next statement of the real account shows whether
+    the bank has sent each of them.
+    """
+
+    @_abc_1.abstractmethod
     def GetPayoutStatus(
         self,
-        request: interbank.v1.payout_pb2.GetPayoutStatusRequest,
+        request: _payout_pb2.GetPayoutStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.GetPayoutStatusResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.GetPayoutStatusResponse]]:
+    ) -> _typing.Union[_payout_pb2.GetPayoutStatusResponse, _abc.Awaitable[_payout_pb2.GetPayoutStatusResponse]]:
         """Returns the caller's destination, with her open request, and her latest payouts."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RequestPayout(
         self,
-        request: interbank.v1.payout_pb2.RequestPayoutRequest,
+        request: _payout_pb2.RequestPayoutRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.RequestPayoutResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.RequestPayoutResponse]]:
+    ) -> _typing.Union[_payout_pb2.RequestPayoutResponse, _abc.Awaitable[_payout_pb2.RequestPayoutResponse]]:
         """Asks for the caller's balance to be paid to her IBAN by the next run. It moves no money. The caller must
         send her password, or confirm the call with her passkey (see `PasskeyService`).
 
@@ -704,40 +350,40 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CancelPayoutRequest(
         self,
-        request: interbank.v1.payout_pb2.CancelPayoutRequestRequest,
+        request: _payout_pb2.CancelPayoutRequestRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.CancelPayoutRequestResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.CancelPayoutRequestResponse]]:
+    ) -> _typing.Union[_payout_pb2.CancelPayoutRequestResponse, _abc.Awaitable[_payout_pb2.CancelPayoutRequestResponse]]:
         """Withdraws the caller's open request, if she has one, and erases its destination. It changes nothing if a run
         has withdrawn her money, or may be doing so, and the response then says that.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetPayoutDestination(
         self,
-        request: interbank.v1.payout_pb2.GetPayoutDestinationRequest,
+        request: _payout_pb2.GetPayoutDestinationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.GetPayoutDestinationResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.GetPayoutDestinationResponse]]:
+    ) -> _typing.Union[_payout_pb2.GetPayoutDestinationResponse, _abc.Awaitable[_payout_pb2.GetPayoutDestinationResponse]]:
         """Returns the destination of a user."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SetPayoutDestination(
         self,
-        request: interbank.v1.payout_pb2.SetPayoutDestinationRequest,
+        request: _payout_pb2.SetPayoutDestinationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.SetPayoutDestinationResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.SetPayoutDestinationResponse]]:
+    ) -> _typing.Union[_payout_pb2.SetPayoutDestinationResponse, _abc.Awaitable[_payout_pb2.SetPayoutDestinationResponse]]:
         """Sets the destination of a stall, or of a member who has left and is owed money. A request with neither an
         IBAN nor a holder removes the destination of any user.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PreviewPayoutRun(
         self,
-        request: interbank.v1.payout_pb2.PreviewPayoutRunRequest,
+        request: _payout_pb2.PreviewPayoutRunRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.PreviewPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.PreviewPayoutRunResponse]]:
+    ) -> _typing.Union[_payout_pb2.PreviewPayoutRunResponse, _abc.Awaitable[_payout_pb2.PreviewPayoutRunResponse]]:
         """Returns whom a run would pay, and whom it would leave out. It changes nothing.
 
         Errors:
@@ -748,12 +394,12 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PlanPayoutRun(
         self,
-        request: interbank.v1.payout_pb2.PlanPayoutRunRequest,
+        request: _payout_pb2.PlanPayoutRunRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.PlanPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.PlanPayoutRunResponse]]:
+    ) -> _typing.Union[_payout_pb2.PlanPayoutRunResponse, _abc.Awaitable[_payout_pb2.PlanPayoutRunResponse]]:
         """Stores what `PreviewPayoutRun` returns as a planned run, which moves no money and never changes. A run has at
         most its bank's `payouts_per_run` payouts. It lapses after two days, or when a later plan for the same bank and
         window is started.
@@ -762,12 +408,12 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def StartPayoutRun(
         self,
-        request: interbank.v1.payout_pb2.StartPayoutRunRequest,
+        request: _payout_pb2.StartPayoutRunRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.StartPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.StartPayoutRunResponse]]:
+    ) -> _typing.Union[_payout_pb2.StartPayoutRunResponse, _abc.Awaitable[_payout_pb2.StartPayoutRunResponse]]:
         """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
         request has ended, if its owner is now owed less, or if its bank declines the withdrawal.
 
@@ -782,12 +428,12 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AbandonPayoutRun(
         self,
-        request: interbank.v1.payout_pb2.AbandonPayoutRunRequest,
+        request: _payout_pb2.AbandonPayoutRunRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.AbandonPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.AbandonPayoutRunResponse]]:
+    ) -> _typing.Union[_payout_pb2.AbandonPayoutRunResponse, _abc.Awaitable[_payout_pb2.AbandonPayoutRunResponse]]:
         """Seals a started run without withdrawing any more money. It waits until every withdrawal in flight is decided,
         and leaves out the payouts that have not been withdrawn.
 
@@ -799,38 +445,38 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the outcome of a withdrawal is not known yet. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListPayoutRuns(
         self,
-        request: interbank.v1.payout_pb2.ListPayoutRunsRequest,
+        request: _payout_pb2.ListPayoutRunsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.ListPayoutRunsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ListPayoutRunsResponse]]:
+    ) -> _typing.Union[_payout_pb2.ListPayoutRunsResponse, _abc.Awaitable[_payout_pb2.ListPayoutRunsResponse]]:
         """Returns a page of the runs, newest first."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetPayoutRun(
         self,
-        request: interbank.v1.payout_pb2.GetPayoutRunRequest,
+        request: _payout_pb2.GetPayoutRunRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.GetPayoutRunResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.GetPayoutRunResponse]]:
+    ) -> _typing.Union[_payout_pb2.GetPayoutRunResponse, _abc.Awaitable[_payout_pb2.GetPayoutRunResponse]]:
         """Returns one run, or fails with `NOT_FOUND`."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListPayouts(
         self,
-        request: interbank.v1.payout_pb2.ListPayoutsRequest,
+        request: _payout_pb2.ListPayoutsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.ListPayoutsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ListPayoutsResponse]]:
+    ) -> _typing.Union[_payout_pb2.ListPayoutsResponse, _abc.Awaitable[_payout_pb2.ListPayoutsResponse]]:
         """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
         is required. A page may be empty although another one follows.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def DownloadPayoutFile(
         self,
-        request: interbank.v1.payout_pb2.DownloadPayoutFileRequest,
+        request: _payout_pb2.DownloadPayoutFileRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.DownloadPayoutFileResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.DownloadPayoutFileResponse]]:
+    ) -> _typing.Union[_payout_pb2.DownloadPayoutFileResponse, _abc.Awaitable[_payout_pb2.DownloadPayoutFileResponse]]:
         """Records a download, and returns the pain.001 file of a sealed run. Every download returns the same bytes. For
         a run without a file, whose transfers are made from its spreadsheet, the content is empty.
 
@@ -846,23 +492,23 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `DATA_LOSS`: the records no longer give the file that was sealed.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RecordShipment(
         self,
-        request: interbank.v1.payout_pb2.RecordShipmentRequest,
+        request: _payout_pb2.RecordShipmentRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.RecordShipmentResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.RecordShipmentResponse]]:
+    ) -> _typing.Union[_payout_pb2.RecordShipmentResponse, _abc.Awaitable[_payout_pb2.RecordShipmentResponse]]:
         """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
         were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
         another timeline, or has not reached `serial`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResolvePayouts(
         self,
-        request: interbank.v1.payout_pb2.ResolvePayoutsRequest,
+        request: _payout_pb2.ResolvePayoutsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.ResolvePayoutsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ResolvePayoutsResponse]]:
+    ) -> _typing.Union[_payout_pb2.ResolvePayoutsResponse, _abc.Awaitable[_payout_pb2.ResolvePayoutsResponse]]:
         """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
 
         An open or returned payout can be put back or paid by hand, and an owed one can be paid by hand. An open one
@@ -886,20 +532,20 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetPayoutEvidence(
         self,
-        request: interbank.v1.payout_pb2.GetPayoutEvidenceRequest,
+        request: _payout_pb2.GetPayoutEvidenceRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.GetPayoutEvidenceResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.GetPayoutEvidenceResponse]]:
+    ) -> _typing.Union[_payout_pb2.GetPayoutEvidenceResponse, _abc.Awaitable[_payout_pb2.GetPayoutEvidenceResponse]]:
         """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResolveDebits(
         self,
-        request: interbank.v1.payout_pb2.ResolveDebitsRequest,
+        request: _payout_pb2.ResolveDebitsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.payout_pb2.ResolveDebitsResponse, collections.abc.Awaitable[interbank.v1.payout_pb2.ResolveDebitsResponse]]:
+    ) -> _typing.Union[_payout_pb2.ResolveDebitsResponse, _abc.Awaitable[_payout_pb2.ResolveDebitsResponse]]:
         """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
         No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
         credits among the entries.
@@ -913,4 +559,4 @@ class PayoutServiceServicer(metaclass=abc.ABCMeta):
         - `ABORTED` or `UNAVAILABLE`: some steps are left, and the entries stay open. Repeat the request.
         """
 
-def add_PayoutServiceServicer_to_server(servicer: PayoutServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PayoutServiceServicer_to_server(servicer: PayoutServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -5,31 +5,31 @@ The API for approval by a second operator. In a cluster that requires a second a
 held as a **proposal** until another operator accepts it.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.access_pb2
-import interbank.v1.activation_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import access_pb2 as _access_pb2
+from interbank.v1 import activation_pb2 as _activation_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _ProposalState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ProposalStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ProposalState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ProposalStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ProposalState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PROPOSAL_STATE_UNSPECIFIED: _ProposalState.ValueType  # 0
     PROPOSAL_STATE_WAITING: _ProposalState.ValueType  # 1
     """The proposal is waiting for a second operator to accept or reject it."""
@@ -74,14 +74,14 @@ PROPOSAL_STATE_EXPIRED: ProposalState.ValueType  # 7
 """The proposal was neither accepted nor rejected within 24 hours."""
 PROPOSAL_STATE_CANCELLED: ProposalState.ValueType  # 8
 """The gateway cancelled the proposal, for example because its subject changed or its proposer was disabled."""
-Global___ProposalState: typing_extensions.TypeAlias = ProposalState
+Global___ProposalState: _TypeAlias = ProposalState  # noqa: Y015
 
 class _StepState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _StepStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_StepState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _StepStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     STEP_STATE_UNSPECIFIED: _StepState.ValueType  # 0
     STEP_STATE_LEFT: _StepState.ValueType  # 1
     """The step has not been carried out yet."""
@@ -104,121 +104,125 @@ STEP_STATE_DECLINED: StepState.ValueType  # 3
 """A bank declined the step, and this proposal does not try it again."""
 STEP_STATE_SKIPPED: StepState.ValueType  # 4
 """The step is listed only for information, such as a debit on a bank statement."""
-Global___StepState: typing_extensions.TypeAlias = StepState
+Global___StepState: _TypeAlias = StepState  # noqa: Y015
 
-@typing.final
-class Proposal(google.protobuf.message.Message):
+@_typing.final
+class Proposal(_message.Message):
     """An operator's request that needs approval by a second operator."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Detail(google.protobuf.message.Message):
+    @_typing.final
+    class Detail(_message.Message):
         """A human-readable description of one effect of the proposed request."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        LABEL_FIELD_NUMBER: builtins.int
-        TEXT_FIELD_NUMBER: builtins.int
-        IS_WARNING_FIELD_NUMBER: builtins.int
-        label: builtins.str
+        LABEL_FIELD_NUMBER: _builtins.int
+        TEXT_FIELD_NUMBER: _builtins.int
+        IS_WARNING_FIELD_NUMBER: _builtins.int
+        label: _builtins.str
         """A short heading for the effect, such as `Amount` or `Reason`."""
-        text: builtins.str
+        text: _builtins.str
         """The text to display under the heading."""
-        is_warning: builtins.bool
+        is_warning: _builtins.bool
         """True if the text is a warning, which a page should make prominent."""
         def __init__(
             self,
             *,
-            label: builtins.str = ...,
-            text: builtins.str = ...,
-            is_warning: builtins.bool = ...,
+            label: _builtins.str = ...,
+            text: _builtins.str = ...,
+            is_warning: _builtins.bool = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["is_warning", b"is_warning", "label", b"label", "text", b"text"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["is_warning", b"is_warning", "label", b"label", "text", b"text"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ID_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    PROPOSER_FIELD_NUMBER: builtins.int
-    TITLE_FIELD_NUMBER: builtins.int
-    DETAILS_FIELD_NUMBER: builtins.int
-    PROPOSED_AT_FIELD_NUMBER: builtins.int
-    EXPIRES_AT_FIELD_NUMBER: builtins.int
-    DECIDED_BY_FIELD_NUMBER: builtins.int
-    EXPLANATION_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    DUPLICATE_PROPOSAL_IDS_FIELD_NUMBER: builtins.int
-    DUPLICATE_TRANSACTION_IDS_FIELD_NUMBER: builtins.int
-    LINK_FIELD_NUMBER: builtins.int
-    INVITED_USER_FIELD_NUMBER: builtins.int
-    INVITED_ROLE_FIELD_NUMBER: builtins.int
-    STEPS_FIELD_NUMBER: builtins.int
-    CAN_FINISH_FIELD_NUMBER: builtins.int
-    PAYOUT_RUN_ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PROPOSER_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    DETAILS_FIELD_NUMBER: _builtins.int
+    PROPOSED_AT_FIELD_NUMBER: _builtins.int
+    EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    DECIDED_BY_FIELD_NUMBER: _builtins.int
+    EXPLANATION_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    DUPLICATE_PROPOSAL_IDS_FIELD_NUMBER: _builtins.int
+    DUPLICATE_TRANSACTION_IDS_FIELD_NUMBER: _builtins.int
+    LINK_FIELD_NUMBER: _builtins.int
+    INVITED_USER_FIELD_NUMBER: _builtins.int
+    INVITED_ROLE_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    CAN_FINISH_FIELD_NUMBER: _builtins.int
+    PAYOUT_RUN_ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
     """
     state: Global___ProposalState.ValueType
     """Whether the proposal is still waiting, or how it ended."""
-    proposer: builtins.str
+    proposer: _builtins.str
     """The user name of the operator who sent the request."""
-    title: builtins.str
+    title: _builtins.str
     """A one-line summary of the request, such as "Deposit ₹500.00 into bob@HDFC"."""
-    decided_by: builtins.str
+    decided_by: _builtins.str
     """The user name of the operator who accepted or rejected the proposal. It is empty if no operator has done so."""
-    explanation: builtins.str
+    explanation: _builtins.str
     """The reason why the proposal is refused, unconfirmed or cancelled, or what a done proposal has left out."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """For a change to an account, the ID of the transaction that the request creates. It is empty for other
     requests.
     """
-    invited_user: builtins.str
+    invited_user: _builtins.str
     """The name of the user whom the request invites. It is empty if the request creates no activation link."""
-    invited_role: interbank.v1.access_pb2.Role.ValueType
+    invited_role: _access_pb2.Role.ValueType
     """The role that `invited_user` has after the request. It determines which console serves the link."""
-    can_finish: builtins.bool
+    can_finish: _builtins.bool
     """True if the proposal is unconfirmed, and `AcceptProposal` can finish it. That is possible for 24 hours. The
     field becomes false on any event that cancels a waiting proposal, and `explanation` then names that event. It
     is never true for `ResolveInDoubt`, or for a request whose `idempotency_key` is empty.
     """
-    payout_run_id: builtins.str
+    payout_run_id: _builtins.str
     """For `StartPayoutRun` and `AbandonPayoutRun`, the ID of the run. It is empty for other requests."""
-    @property
-    def details(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
+    @_builtins.property
+    def details(self) -> _containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never
         included.
         """
 
-    @property
-    def proposed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def proposed_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the proposal was made."""
 
-    @property
-    def expires_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expires_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the proposal expires if it is still waiting."""
 
-    @property
-    def duplicate_proposal_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def duplicate_proposal_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """While the proposal can be accepted, the IDs of the other listed proposals with the same subject and effect
         that are waiting, have taken effect, or may have taken effect.
         """
 
-    @property
-    def duplicate_transaction_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def duplicate_transaction_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """While a deposit or a withdrawal is waiting, the IDs of the committed transactions of the last 24 hours with the
         same kind, account and amount, except those of `duplicate_proposal_ids`.
         """
 
-    @property
-    def link(self) -> interbank.v1.activation_pb2.ActivationLink:
+    @_builtins.property
+    def link(self) -> _activation_pb2.ActivationLink:
         """The caller's part of the activation link that the request created. The proposer receives only the `token`, and
         the operator who accepted the proposal only the `code`. It is absent for every other caller, and once the link
         has been used or voided, or either operator has been changed, or the gateway has restarted. If the link is
         mailed, every caller receives only `is_mailed`.
         """
 
-    @property
-    def steps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ProposalStep]:
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProposalStep]:
         """The parts of a request that has several, with their present states. Only `GetProposal` returns them.
         It omits them while a request of more than 1 MiB is running.
         """
@@ -226,136 +230,156 @@ class Proposal(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
         state: Global___ProposalState.ValueType = ...,
-        proposer: builtins.str = ...,
-        title: builtins.str = ...,
-        details: collections.abc.Iterable[Global___Proposal.Detail] | None = ...,
-        proposed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expires_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        decided_by: builtins.str = ...,
-        explanation: builtins.str = ...,
-        transaction_id: builtins.str = ...,
-        duplicate_proposal_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        duplicate_transaction_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        link: interbank.v1.activation_pb2.ActivationLink | None = ...,
-        invited_user: builtins.str = ...,
-        invited_role: interbank.v1.access_pb2.Role.ValueType = ...,
-        steps: collections.abc.Iterable[Global___ProposalStep] | None = ...,
-        can_finish: builtins.bool = ...,
-        payout_run_id: builtins.str = ...,
+        proposer: _builtins.str = ...,
+        title: _builtins.str = ...,
+        details: _abc.Iterable[Global___Proposal.Detail] | None = ...,
+        proposed_at: _timestamp_pb2.Timestamp | None = ...,
+        expires_at: _timestamp_pb2.Timestamp | None = ...,
+        decided_by: _builtins.str = ...,
+        explanation: _builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        duplicate_proposal_ids: _abc.Iterable[_builtins.str] | None = ...,
+        duplicate_transaction_ids: _abc.Iterable[_builtins.str] | None = ...,
+        link: _activation_pb2.ActivationLink | None = ...,
+        invited_user: _builtins.str = ...,
+        invited_role: _access_pb2.Role.ValueType = ...,
+        steps: _abc.Iterable[Global___ProposalStep] | None = ...,
+        can_finish: _builtins.bool = ...,
+        payout_run_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "payout_run_id", b"payout_run_id", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "payout_run_id", b"payout_run_id", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Proposal: typing_extensions.TypeAlias = Proposal
+Global___Proposal: _TypeAlias = Proposal  # noqa: Y015
 
-@typing.final
-class ProposalStep(google.protobuf.message.Message):
+@_typing.final
+class ProposalStep(_message.Message):
     """One part of a proposed request, such as one deposit of a batch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACTION_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    NOTE_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    TRANSFER_ID_FIELD_NUMBER: builtins.int
-    action: builtins.str
+    ACTION_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    action: _builtins.str
     """What the step does, in a few words, such as `Deposit` or `Close the account`."""
-    account: builtins.str
+    account: _builtins.str
     """The account that the step changes, written `user@BANK`, if there is one."""
-    name: builtins.str
+    name: _builtins.str
     """The merchant name or the display name of the person whom the step concerns, if there is one."""
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """The amount that the step moves, in minor units of the cluster's currency, or 0."""
-    note: builtins.str
+    note: _builtins.str
     """Further information for the approver, such as the text of a transfer or the reason for a decline."""
     state: Global___StepState.ValueType
     """How far the step has come, according to the gateway's records."""
-    transfer_id: builtins.str
+    transfer_id: _builtins.str
     """For a declined deposit from a bank statement, the ID of its `BankTransfer`, which staff must resolve."""
     def __init__(
         self,
         *,
-        action: builtins.str = ...,
-        account: builtins.str = ...,
-        name: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        note: builtins.str = ...,
+        action: _builtins.str = ...,
+        account: _builtins.str = ...,
+        name: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        note: _builtins.str = ...,
         state: Global___StepState.ValueType = ...,
-        transfer_id: builtins.str = ...,
+        transfer_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "action", b"action", "amount_minor", b"amount_minor", "name", b"name", "note", b"note", "state", b"state", "transfer_id", b"transfer_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "action", b"action", "amount_minor", b"amount_minor", "name", b"name", "note", b"note", "state", b"state", "transfer_id", b"transfer_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ProposalStep: typing_extensions.TypeAlias = ProposalStep
+Global___ProposalStep: _TypeAlias = ProposalStep  # noqa: Y015
 
-@typing.final
-class ListProposalsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListProposalsRequest(_message.Message):
     """The request message of `ListProposals`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> ListProposalsResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListProposalsRequest: typing_extensions.TypeAlias = ListProposalsRequest
+Global___ListProposalsRequest: _TypeAlias = ListProposalsRequest  # noqa: Y015
 
-@typing.final
-class ListProposalsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListProposalsResponse(_message.Message):
     """The response message of `ListProposals`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROPOSALS_FIELD_NUMBER: builtins.int
-    SECOND_APPROVER_FIELD_NUMBER: builtins.int
-    second_approver: builtins.bool
+    PROPOSALS_FIELD_NUMBER: _builtins.int
+    SECOND_APPROVER_FIELD_NUMBER: _builtins.int
+    second_approver: _builtins.bool
     """True if the cluster currently requires a second approver."""
-    @property
-    def proposals(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Proposal]:
+    @_builtins.property
+    def proposals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Proposal]:
         """The proposals, newest first."""
 
     def __init__(
         self,
         *,
-        proposals: collections.abc.Iterable[Global___Proposal] | None = ...,
-        second_approver: builtins.bool = ...,
+        proposals: _abc.Iterable[Global___Proposal] | None = ...,
+        second_approver: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["proposals", b"proposals", "second_approver", b"second_approver"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposals", b"proposals", "second_approver", b"second_approver"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListProposalsResponse: typing_extensions.TypeAlias = ListProposalsResponse
+Global___ListProposalsResponse: _TypeAlias = ListProposalsResponse  # noqa: Y015
 
-@typing.final
-class GetProposalRequest(google.protobuf.message.Message):
+@_typing.final
+class GetProposalRequest(_message.Message):
     """The request message of `GetProposal`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the proposal. Required."""
     def _unary_response(self) -> GetProposalResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetProposalRequest: typing_extensions.TypeAlias = GetProposalRequest
+Global___GetProposalRequest: _TypeAlias = GetProposalRequest  # noqa: Y015
 
-@typing.final
-class GetProposalResponse(google.protobuf.message.Message):
+@_typing.final
+class GetProposalResponse(_message.Message):
     """The response message of `GetProposal`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROPOSAL_FIELD_NUMBER: builtins.int
-    @property
+    PROPOSAL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def proposal(self) -> Global___Proposal:
         """The proposal."""
 
@@ -364,38 +388,45 @@ class GetProposalResponse(google.protobuf.message.Message):
         *,
         proposal: Global___Proposal | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["proposal", b"proposal"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["proposal", b"proposal"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetProposalResponse: typing_extensions.TypeAlias = GetProposalResponse
+Global___GetProposalResponse: _TypeAlias = GetProposalResponse  # noqa: Y015
 
-@typing.final
-class AcceptProposalRequest(google.protobuf.message.Message):
+@_typing.final
+class AcceptProposalRequest(_message.Message):
     """The request message of `AcceptProposal`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the proposal to accept. Required."""
     def _unary_response(self) -> AcceptProposalResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AcceptProposalRequest: typing_extensions.TypeAlias = AcceptProposalRequest
+Global___AcceptProposalRequest: _TypeAlias = AcceptProposalRequest  # noqa: Y015
 
-@typing.final
-class AcceptProposalResponse(google.protobuf.message.Message):
+@_typing.final
+class AcceptProposalResponse(_message.Message):
     """The response message of `AcceptProposal`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROPOSAL_FIELD_NUMBER: builtins.int
-    @property
+    PROPOSAL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def proposal(self) -> Global___Proposal:
         """The proposal after the call. Check its `state` to see whether the request took effect."""
 
@@ -404,38 +435,45 @@ class AcceptProposalResponse(google.protobuf.message.Message):
         *,
         proposal: Global___Proposal | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["proposal", b"proposal"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["proposal", b"proposal"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AcceptProposalResponse: typing_extensions.TypeAlias = AcceptProposalResponse
+Global___AcceptProposalResponse: _TypeAlias = AcceptProposalResponse  # noqa: Y015
 
-@typing.final
-class RejectProposalRequest(google.protobuf.message.Message):
+@_typing.final
+class RejectProposalRequest(_message.Message):
     """The request message of `RejectProposal`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the proposal to reject. Required."""
     def _unary_response(self) -> RejectProposalResponse: ...
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RejectProposalRequest: typing_extensions.TypeAlias = RejectProposalRequest
+Global___RejectProposalRequest: _TypeAlias = RejectProposalRequest  # noqa: Y015
 
-@typing.final
-class RejectProposalResponse(google.protobuf.message.Message):
+@_typing.final
+class RejectProposalResponse(_message.Message):
     """The response message of `RejectProposal`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROPOSAL_FIELD_NUMBER: builtins.int
-    @property
+    PROPOSAL_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def proposal(self) -> Global___Proposal:
         """The proposal after the call."""
 
@@ -444,7 +482,10 @@ class RejectProposalResponse(google.protobuf.message.Message):
         *,
         proposal: Global___Proposal | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["proposal", b"proposal"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["proposal", b"proposal"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["proposal", b"proposal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RejectProposalResponse: typing_extensions.TypeAlias = RejectProposalResponse
+Global___RejectProposalResponse: _TypeAlias = RejectProposalResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import proposal_pb2 as interbank_dot_v1_dot_proposal__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/proposal_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/proposal_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ProposalServiceStub(object):
+class ProposalServiceStub:
     """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
     If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
@@ -66,7 +66,7 @@ class ProposalServiceStub(object):
                 _registered_method=True)
 
 
-class ProposalServiceServicer(object):
+class ProposalServiceServicer:
     """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
     If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
@@ -153,7 +153,7 @@ def add_ProposalServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ProposalService(object):
+class ProposalService:
     """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
     If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does

@@ -5,93 +5,30 @@ The API for approval by a second operator. In a cluster that requires a second a
 held as a **proposal** until another operator accepts it.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.proposal_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import proposal_pb2 as _proposal_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ProposalServiceListProposalsType = typing_extensions.TypeVar(
-    '_ProposalServiceListProposalsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.ListProposalsRequest,
-        interbank.v1.proposal_pb2.ListProposalsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.ListProposalsRequest,
-        interbank.v1.proposal_pb2.ListProposalsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.ListProposalsRequest,
-        interbank.v1.proposal_pb2.ListProposalsResponse,
-    ],
-)
 
-_ProposalServiceGetProposalType = typing_extensions.TypeVar(
-    '_ProposalServiceGetProposalType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.GetProposalRequest,
-        interbank.v1.proposal_pb2.GetProposalResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.GetProposalRequest,
-        interbank.v1.proposal_pb2.GetProposalResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.GetProposalRequest,
-        interbank.v1.proposal_pb2.GetProposalResponse,
-    ],
-)
-
-_ProposalServiceAcceptProposalType = typing_extensions.TypeVar(
-    '_ProposalServiceAcceptProposalType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.AcceptProposalRequest,
-        interbank.v1.proposal_pb2.AcceptProposalResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.AcceptProposalRequest,
-        interbank.v1.proposal_pb2.AcceptProposalResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.AcceptProposalRequest,
-        interbank.v1.proposal_pb2.AcceptProposalResponse,
-    ],
-)
-
-_ProposalServiceRejectProposalType = typing_extensions.TypeVar(
-    '_ProposalServiceRejectProposalType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.RejectProposalRequest,
-        interbank.v1.proposal_pb2.RejectProposalResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.RejectProposalRequest,
-        interbank.v1.proposal_pb2.RejectProposalResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.RejectProposalRequest,
-        interbank.v1.proposal_pb2.RejectProposalResponse,
-    ],
-)
-
-class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _ProposalServiceGetProposalType, _ProposalServiceAcceptProposalType, _ProposalServiceRejectProposalType]):
+class ProposalServiceStub:
     """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
     If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
@@ -104,53 +41,15 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
     `NOT_FOUND`.
     """
 
-    @typing.overload
-    def __init__(self: ProposalServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.ListProposalsRequest,
-            interbank.v1.proposal_pb2.ListProposalsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.GetProposalRequest,
-            interbank.v1.proposal_pb2.GetProposalResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.AcceptProposalRequest,
-            interbank.v1.proposal_pb2.AcceptProposalResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.RejectProposalRequest,
-            interbank.v1.proposal_pb2.RejectProposalResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ProposalServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.ListProposalsRequest,
-            interbank.v1.proposal_pb2.ListProposalsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.GetProposalRequest,
-            interbank.v1.proposal_pb2.GetProposalResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.AcceptProposalRequest,
-            interbank.v1.proposal_pb2.AcceptProposalResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.proposal_pb2.RejectProposalRequest,
-            interbank.v1.proposal_pb2.RejectProposalResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListProposals: _ProposalServiceListProposalsType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ProposalServiceAsyncStub: ...
+    ListProposals: _grpc.UnaryUnaryMultiCallable[_proposal_pb2.ListProposalsRequest, _proposal_pb2.ListProposalsResponse]
     """Returns the proposals that are waiting, are running or have recently ended, newest first."""
-
-    GetProposal: _ProposalServiceGetProposalType
+    GetProposal: _grpc.UnaryUnaryMultiCallable[_proposal_pb2.GetProposalRequest, _proposal_pb2.GetProposalResponse]
     """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist."""
-
-    AcceptProposal: _ProposalServiceAcceptProposalType
+    AcceptProposal: _grpc.UnaryUnaryMultiCallable[_proposal_pb2.AcceptProposalRequest, _proposal_pb2.AcceptProposalResponse]
     """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
     The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
 
@@ -166,33 +65,14 @@ class ProposalServiceStub(typing.Generic[_ProposalServiceListProposalsType, _Pro
     - `NOT_FOUND`: the proposal does not exist.
     - `PERMISSION_DENIED`: the caller made the proposal.
     """
-
-    RejectProposal: _ProposalServiceRejectProposalType
+    RejectProposal: _grpc.UnaryUnaryMultiCallable[_proposal_pb2.RejectProposalRequest, _proposal_pb2.RejectProposalResponse]
     """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
     For an interrupted proposal, it clears `Proposal.can_finish`. Any other proposal that is not waiting is
     returned unchanged. The call fails with `NOT_FOUND` if the proposal does not exist.
     """
 
-ProposalServiceAsyncStub: typing_extensions.TypeAlias = ProposalServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.ListProposalsRequest,
-        interbank.v1.proposal_pb2.ListProposalsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.GetProposalRequest,
-        interbank.v1.proposal_pb2.GetProposalResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.AcceptProposalRequest,
-        interbank.v1.proposal_pb2.AcceptProposalResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.proposal_pb2.RejectProposalRequest,
-        interbank.v1.proposal_pb2.RejectProposalResponse,
-    ],
-]
-
-class ProposalServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ProposalServiceAsyncStub(ProposalServiceStub):
     """Lets operators list, accept and reject proposed changes. The gateway serves it.
 
     If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
@@ -205,28 +85,68 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
     `NOT_FOUND`.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListProposals: _aio.UnaryUnaryMultiCallable[_proposal_pb2.ListProposalsRequest, _proposal_pb2.ListProposalsResponse]  # type: ignore[assignment]
+    """Returns the proposals that are waiting, are running or have recently ended, newest first."""
+    GetProposal: _aio.UnaryUnaryMultiCallable[_proposal_pb2.GetProposalRequest, _proposal_pb2.GetProposalResponse]  # type: ignore[assignment]
+    """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist."""
+    AcceptProposal: _aio.UnaryUnaryMultiCallable[_proposal_pb2.AcceptProposalRequest, _proposal_pb2.AcceptProposalResponse]  # type: ignore[assignment]
+    """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
+    The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
+
+    If a fact on which the request depends is no longer as the proposal shows it, such as a leaver's IBAN, the
+    proposal is cancelled instead. In a list of members or payouts, only that row is left out.
+
+    If `Proposal.can_finish` is true, the call runs the request again, which does only what is left. It does not
+    repeat a step that a bank has declined, nor a deposit or a withdrawal that has since been made by hand. Any other
+    proposal that is not waiting is returned unchanged.
+
+    Errors:
+
+    - `NOT_FOUND`: the proposal does not exist.
+    - `PERMISSION_DENIED`: the caller made the proposal.
+    """
+    RejectProposal: _aio.UnaryUnaryMultiCallable[_proposal_pb2.RejectProposalRequest, _proposal_pb2.RejectProposalResponse]  # type: ignore[assignment]
+    """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
+    For an interrupted proposal, it clears `Proposal.can_finish`. Any other proposal that is not waiting is
+    returned unchanged. The call fails with `NOT_FOUND` if the proposal does not exist.
+    """
+
+class ProposalServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators list, accept and reject proposed changes. The gateway serves it.
+
+    If the cluster requires a second approver (`ApplyBanksRequest.second_approver`), a call that needs approval does
+    not run immediately. It fails with `FAILED_PRECONDITION`, and the error details contain the new `Proposal`.
+    Repeating the call returns the same proposal for as long as that proposal is waiting.
+    `AccessRule.one_operator_suffices` explains which calls need approval.
+
+    A proposal survives a restart and a failover. It expires after 24 hours, and remains listed for up to 24 more
+    hours after it has ended. After that time, or after a recovery of the gateway, calls with its ID fail with
+    `NOT_FOUND`.
+    """
+
+    @_abc_1.abstractmethod
     def ListProposals(
         self,
-        request: interbank.v1.proposal_pb2.ListProposalsRequest,
+        request: _proposal_pb2.ListProposalsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.proposal_pb2.ListProposalsResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.ListProposalsResponse]]:
+    ) -> _typing.Union[_proposal_pb2.ListProposalsResponse, _abc.Awaitable[_proposal_pb2.ListProposalsResponse]]:
         """Returns the proposals that are waiting, are running or have recently ended, newest first."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetProposal(
         self,
-        request: interbank.v1.proposal_pb2.GetProposalRequest,
+        request: _proposal_pb2.GetProposalRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.proposal_pb2.GetProposalResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.GetProposalResponse]]:
+    ) -> _typing.Union[_proposal_pb2.GetProposalResponse, _abc.Awaitable[_proposal_pb2.GetProposalResponse]]:
         """Returns one proposal with its `steps`. The call fails with `NOT_FOUND` if the proposal does not exist."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AcceptProposal(
         self,
-        request: interbank.v1.proposal_pb2.AcceptProposalRequest,
+        request: _proposal_pb2.AcceptProposalRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.proposal_pb2.AcceptProposalResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.AcceptProposalResponse]]:
+    ) -> _typing.Union[_proposal_pb2.AcceptProposalResponse, _abc.Awaitable[_proposal_pb2.AcceptProposalResponse]]:
         """Accepts another operator's proposal and starts its request, which continues even if this call is cancelled.
         The call returns the proposal with the result, or after three seconds in `PROPOSAL_STATE_RUNNING`.
 
@@ -243,15 +163,15 @@ class ProposalServiceServicer(metaclass=abc.ABCMeta):
         - `PERMISSION_DENIED`: the caller made the proposal.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RejectProposal(
         self,
-        request: interbank.v1.proposal_pb2.RejectProposalRequest,
+        request: _proposal_pb2.RejectProposalRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.proposal_pb2.RejectProposalResponse, collections.abc.Awaitable[interbank.v1.proposal_pb2.RejectProposalResponse]]:
+    ) -> _typing.Union[_proposal_pb2.RejectProposalResponse, _abc.Awaitable[_proposal_pb2.RejectProposalResponse]]:
         """Rejects a proposal, so that its request never runs. Operators can also use it to withdraw their own proposals.
         For an interrupted proposal, it clears `Proposal.can_finish`. Any other proposal that is not waiting is
         returned unchanged. The call fails with `NOT_FOUND` if the proposal does not exist.
         """
 
-def add_ProposalServiceServicer_to_server(servicer: ProposalServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ProposalServiceServicer_to_server(servicer: ProposalServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,28 +3,28 @@
 isort:skip_file
 The API that compares what a bank owes its account holders with the real money that the bank holds."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _ReconciliationLine:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ReconciliationLineEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ReconciliationLine.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ReconciliationLineEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReconciliationLine.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     RECONCILIATION_LINE_UNSPECIFIED: _ReconciliationLine.ValueType  # 0
     RECONCILIATION_LINE_MEMBERS: _ReconciliationLine.ValueType  # 1
     """The balances of the accounts that belong neither to a merchant nor to a cashier."""
@@ -107,14 +107,14 @@ RECONCILIATION_LINE_BANK_DEBTS: ReconciliationLine.ValueType  # 16
 """The debts to the cluster's other banks that are not paid yet, less the claims on them."""
 RECONCILIATION_LINE_CASH_DIFFERENCES: ReconciliationLine.ValueType  # 17
 """The differences in the drawers that hand-ins have written off. Missing cash is negative."""
-Global___ReconciliationLine: typing_extensions.TypeAlias = ReconciliationLine
+Global___ReconciliationLine: _TypeAlias = ReconciliationLine  # noqa: Y015
 
 class _ReconciliationItemKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ReconciliationItemKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ReconciliationItemKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ReconciliationItemKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReconciliationItemKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     RECONCILIATION_ITEM_KIND_UNSPECIFIED: _ReconciliationItemKind.ValueType  # 0
     RECONCILIATION_ITEM_KIND_BALANCE: _ReconciliationItemKind.ValueType  # 1
     """The balance of `account`."""
@@ -253,14 +253,14 @@ RECONCILIATION_ITEM_KIND_SETTLEMENT_ENTRY: ReconciliationItemKind.ValueType  # 3
 """An entry that staff have marked as the transfer of a settlement."""
 RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED: ReconciliationItemKind.ValueType  # 41
 """The signed amount of the line, less the amount to which its other items now add up."""
-Global___ReconciliationItemKind: typing_extensions.TypeAlias = ReconciliationItemKind
+Global___ReconciliationItemKind: _TypeAlias = ReconciliationItemKind  # noqa: Y015
 
 class _SigningObstacleKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SigningObstacleKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SigningObstacleKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SigningObstacleKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SigningObstacleKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SIGNING_OBSTACLE_KIND_UNSPECIFIED: _SigningObstacleKind.ValueType  # 0
     SIGNING_OBSTACLE_KIND_DISAGREEMENT: _SigningObstacleKind.ValueType  # 1
     """`explained_minor` differs from `surplus_minor`."""
@@ -291,222 +291,241 @@ SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS: SigningObstacleKind.ValueType  # 5
 """Debits up to the last day have exactly the amounts of debts to other banks that still count as owed, and are not
 marked as settlements. `allow_unresolved` overrides this obstacle.
 """
-Global___SigningObstacleKind: typing_extensions.TypeAlias = SigningObstacleKind
+Global___SigningObstacleKind: _TypeAlias = SigningObstacleKind  # noqa: Y015
 
-@typing.final
-class SigningObstacle(google.protobuf.message.Message):
+@_typing.final
+class SigningObstacle(_message.Message):
     """Something that is still missing before a reconciliation is signed."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
     kind: Global___SigningObstacleKind.ValueType
     """What is missing."""
-    count: builtins.int
+    count: _builtins.int
     """The number of unresolved gaps, transfers or debits, and otherwise 0."""
     def __init__(
         self,
         *,
         kind: Global___SigningObstacleKind.ValueType = ...,
-        count: builtins.int = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "kind", b"kind"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SigningObstacle: typing_extensions.TypeAlias = SigningObstacle
+Global___SigningObstacle: _TypeAlias = SigningObstacle  # noqa: Y015
 
-@typing.final
-class ReconciliationSignature(google.protobuf.message.Message):
+@_typing.final
+class ReconciliationSignature(_message.Message):
     """Who has signed a reconciliation, and when."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SIGNED_BY_FIELD_NUMBER: builtins.int
-    ACCEPTED_BY_FIELD_NUMBER: builtins.int
-    DATE_FIELD_NUMBER: builtins.int
-    signed_by: builtins.str
+    SIGNED_BY_FIELD_NUMBER: _builtins.int
+    ACCEPTED_BY_FIELD_NUMBER: _builtins.int
+    DATE_FIELD_NUMBER: _builtins.int
+    signed_by: _builtins.str
     """The user name of the person who has signed."""
-    accepted_by: builtins.str
+    accepted_by: _builtins.str
     """The user name of the second operator, if one has accepted the signature."""
-    date: builtins.str
+    date: _builtins.str
     """The day of the signature in the cluster's time zone, written `YYYY-MM-DD`."""
     def __init__(
         self,
         *,
-        signed_by: builtins.str = ...,
-        accepted_by: builtins.str = ...,
-        date: builtins.str = ...,
+        signed_by: _builtins.str = ...,
+        accepted_by: _builtins.str = ...,
+        date: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted_by", b"accepted_by", "date", b"date", "signed_by", b"signed_by"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_by", b"accepted_by", "date", b"date", "signed_by", b"signed_by"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReconciliationSignature: typing_extensions.TypeAlias = ReconciliationSignature
+Global___ReconciliationSignature: _TypeAlias = ReconciliationSignature  # noqa: Y015
 
-@typing.final
-class GetReconciliationRequest(google.protobuf.message.Message):
+@_typing.final
+class GetReconciliationRequest(_message.Message):
     """The request message of `GetReconciliation`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank. It may be empty if the cluster has only one bank."""
-    window: builtins.int
+    window: _builtins.int
     """The number of a closed settlement window, or 0 for the present."""
     def _unary_response(self) -> GetReconciliationResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        window: builtins.int = ...,
+        bank: _builtins.str = ...,
+        window: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetReconciliationRequest: typing_extensions.TypeAlias = GetReconciliationRequest
+Global___GetReconciliationRequest: _TypeAlias = GetReconciliationRequest  # noqa: Y015
 
-@typing.final
-class GetReconciliationResponse(google.protobuf.message.Message):
+@_typing.final
+class GetReconciliationResponse(_message.Message):
     """The response message of `GetReconciliation`. Amounts are in minor units of `currency`, and dates are written
     `YYYY-MM-DD`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Line(google.protobuf.message.Message):
+    @_typing.final
+    class Line(_message.Message):
         """One line with its amount."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        CODE_FIELD_NUMBER: builtins.int
-        AMOUNT_MINOR_FIELD_NUMBER: builtins.int
+        CODE_FIELD_NUMBER: _builtins.int
+        AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
         code: Global___ReconciliationLine.ValueType
         """Which line this is."""
-        amount_minor: builtins.int
+        amount_minor: _builtins.int
         """What the line adds to its section. It may be negative."""
         def __init__(
             self,
             *,
             code: Global___ReconciliationLine.ValueType = ...,
-            amount_minor: builtins.int = ...,
+            amount_minor: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "code", b"code"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "code", b"code"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    BANK_FIELD_NUMBER: builtins.int
-    IBAN_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    LAST_DATE_FIELD_NUMBER: builtins.int
-    FIRST_DATE_FIELD_NUMBER: builtins.int
-    IMPORTED_THROUGH_FIELD_NUMBER: builtins.int
-    LINES_FIELD_NUMBER: builtins.int
-    OWED_MINOR_FIELD_NUMBER: builtins.int
-    HELD_MINOR_FIELD_NUMBER: builtins.int
-    SURPLUS_MINOR_FIELD_NUMBER: builtins.int
-    EXPLAINED_MINOR_FIELD_NUMBER: builtins.int
-    BANKS_FIELD_NUMBER: builtins.int
-    FINGERPRINT_FIELD_NUMBER: builtins.int
-    OBSTACLES_FIELD_NUMBER: builtins.int
-    SIGNATURE_FIELD_NUMBER: builtins.int
-    PRESENT_FIELD_NUMBER: builtins.int
-    IS_COMPARISON_UNAVAILABLE_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    IBAN_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    LAST_DATE_FIELD_NUMBER: _builtins.int
+    FIRST_DATE_FIELD_NUMBER: _builtins.int
+    IMPORTED_THROUGH_FIELD_NUMBER: _builtins.int
+    LINES_FIELD_NUMBER: _builtins.int
+    OWED_MINOR_FIELD_NUMBER: _builtins.int
+    HELD_MINOR_FIELD_NUMBER: _builtins.int
+    SURPLUS_MINOR_FIELD_NUMBER: _builtins.int
+    EXPLAINED_MINOR_FIELD_NUMBER: _builtins.int
+    BANKS_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    OBSTACLES_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    PRESENT_FIELD_NUMBER: _builtins.int
+    IS_COMPARISON_UNAVAILABLE_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank."""
-    iban: builtins.str
+    iban: _builtins.str
     """The IBAN of the bank's real account. It is empty if the bank has none."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of all amounts, as an ISO 4217 code."""
-    window: builtins.int
+    window: _builtins.int
     """The number of the window, or 0 for the present."""
-    last_date: builtins.str
+    last_date: _builtins.str
     """The last day of the window, or today, in the cluster's time zone."""
-    first_date: builtins.str
+    first_date: _builtins.str
     """The first day of the first statement. It is empty if no statement begins by the window's last day. The
     reconciliation then accounts for the cash alone, and a negative surplus is not a shortfall.
     """
-    imported_through: builtins.str
+    imported_through: _builtins.str
     """The day up to which the real account is imported. If it is before `last_date`, entries may be missing."""
-    owed_minor: builtins.int
+    owed_minor: _builtins.int
     """The sum of the lines that are owed."""
-    held_minor: builtins.int
+    held_minor: _builtins.int
     """The sum of the lines that are held."""
-    surplus_minor: builtins.int
+    surplus_minor: _builtins.int
     """`held_minor` less `owed_minor`."""
-    explained_minor: builtins.int
+    explained_minor: _builtins.int
     """The sum of the lines that explain the surplus. It differs from `surplus_minor` only if the bank's ledger
     contradicts the gateway's records.
     """
-    fingerprint: builtins.str
+    fingerprint: _builtins.str
     """For a closed window, a digest of the figures, with which `SignReconciliation` signs exactly these."""
-    is_comparison_unavailable: builtins.bool
+    is_comparison_unavailable: _builtins.bool
     """True if a signed window cannot be compared with the present records, usually because its bank is unavailable."""
-    @property
-    def lines(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___GetReconciliationResponse.Line]:
+    @_builtins.property
+    def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetReconciliationResponse.Line]:
         """Every line, in the order of `ReconciliationLine`, even if its amount is zero."""
 
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of all banks of the cluster, in alphabetical order."""
 
-    @property
-    def obstacles(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___SigningObstacle]:
+    @_builtins.property
+    def obstacles(self) -> _containers.RepeatedCompositeFieldContainer[Global___SigningObstacle]:
         """For a closed window that is not signed, what is still missing."""
 
-    @property
+    @_builtins.property
     def signature(self) -> Global___ReconciliationSignature:
         """The signature, if the window is signed. All fields above are then as they were at that moment."""
 
-    @property
+    @_builtins.property
     def present(self) -> Global___GetReconciliationResponse:
         """The figures of a signed window according to the present records. It is set only if one of the lines differs."""
 
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        iban: builtins.str = ...,
-        currency: builtins.str = ...,
-        window: builtins.int = ...,
-        last_date: builtins.str = ...,
-        first_date: builtins.str = ...,
-        imported_through: builtins.str = ...,
-        lines: collections.abc.Iterable[Global___GetReconciliationResponse.Line] | None = ...,
-        owed_minor: builtins.int = ...,
-        held_minor: builtins.int = ...,
-        surplus_minor: builtins.int = ...,
-        explained_minor: builtins.int = ...,
-        banks: collections.abc.Iterable[builtins.str] | None = ...,
-        fingerprint: builtins.str = ...,
-        obstacles: collections.abc.Iterable[Global___SigningObstacle] | None = ...,
+        bank: _builtins.str = ...,
+        iban: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        window: _builtins.int = ...,
+        last_date: _builtins.str = ...,
+        first_date: _builtins.str = ...,
+        imported_through: _builtins.str = ...,
+        lines: _abc.Iterable[Global___GetReconciliationResponse.Line] | None = ...,
+        owed_minor: _builtins.int = ...,
+        held_minor: _builtins.int = ...,
+        surplus_minor: _builtins.int = ...,
+        explained_minor: _builtins.int = ...,
+        banks: _abc.Iterable[_builtins.str] | None = ...,
+        fingerprint: _builtins.str = ...,
+        obstacles: _abc.Iterable[Global___SigningObstacle] | None = ...,
         signature: Global___ReconciliationSignature | None = ...,
         present: Global___GetReconciliationResponse | None = ...,
-        is_comparison_unavailable: builtins.bool = ...,
+        is_comparison_unavailable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["present", b"present", "signature", b"signature"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "banks", b"banks", "currency", b"currency", "explained_minor", b"explained_minor", "fingerprint", b"fingerprint", "first_date", b"first_date", "held_minor", b"held_minor", "iban", b"iban", "imported_through", b"imported_through", "is_comparison_unavailable", b"is_comparison_unavailable", "last_date", b"last_date", "lines", b"lines", "obstacles", b"obstacles", "owed_minor", b"owed_minor", "present", b"present", "signature", b"signature", "surplus_minor", b"surplus_minor", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["present", b"present", "signature", b"signature"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "banks", b"banks", "currency", b"currency", "explained_minor", b"explained_minor", "fingerprint", b"fingerprint", "first_date", b"first_date", "held_minor", b"held_minor", "iban", b"iban", "imported_through", b"imported_through", "is_comparison_unavailable", b"is_comparison_unavailable", "last_date", b"last_date", "lines", b"lines", "obstacles", b"obstacles", "owed_minor", b"owed_minor", "present", b"present", "signature", b"signature", "surplus_minor", b"surplus_minor", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetReconciliationResponse: typing_extensions.TypeAlias = GetReconciliationResponse
+Global___GetReconciliationResponse: _TypeAlias = GetReconciliationResponse  # noqa: Y015
 
-@typing.final
-class SignReconciliationRequest(google.protobuf.message.Message):
+@_typing.final
+class SignReconciliationRequest(_message.Message):
     """The request message of `SignReconciliation`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    FINGERPRINT_FIELD_NUMBER: builtins.int
-    ALLOW_UNRESOLVED_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    ALLOW_UNRESOLVED_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank. Required."""
-    window: builtins.int
+    window: _builtins.int
     """The number of a closed settlement window. Required."""
-    fingerprint: builtins.str
+    fingerprint: _builtins.str
     """The `fingerprint` of the figures that the signer has checked. Required."""
-    allow_unresolved: builtins.bool
+    allow_unresolved: _builtins.bool
     """Whether to sign although transfers or gaps are unresolved. An unresolved credit is signed as owed."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who signs. It is required with the operator's certificate. In a call with a
     session token, it is ignored and the token's user is recorded instead.
     """
@@ -514,27 +533,31 @@ class SignReconciliationRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        window: builtins.int = ...,
-        fingerprint: builtins.str = ...,
-        allow_unresolved: builtins.bool = ...,
-        actor: builtins.str = ...,
+        bank: _builtins.str = ...,
+        window: _builtins.int = ...,
+        fingerprint: _builtins.str = ...,
+        allow_unresolved: _builtins.bool = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "allow_unresolved", b"allow_unresolved", "bank", b"bank", "fingerprint", b"fingerprint", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "allow_unresolved", b"allow_unresolved", "bank", b"bank", "fingerprint", b"fingerprint", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SignReconciliationRequest: typing_extensions.TypeAlias = SignReconciliationRequest
+Global___SignReconciliationRequest: _TypeAlias = SignReconciliationRequest  # noqa: Y015
 
-@typing.final
-class SignReconciliationResponse(google.protobuf.message.Message):
+@_typing.final
+class SignReconciliationResponse(_message.Message):
     """The response message of `SignReconciliation`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECONCILIATION_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    RECONCILIATION_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if these figures were already signed, so this call changed nothing."""
-    @property
+    @_builtins.property
     def reconciliation(self) -> Global___GetReconciliationResponse:
         """The signed figures, with their `signature`."""
 
@@ -542,139 +565,154 @@ class SignReconciliationResponse(google.protobuf.message.Message):
         self,
         *,
         reconciliation: Global___GetReconciliationResponse | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reconciliation", b"reconciliation"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["reconciliation", b"reconciliation", "replayed", b"replayed"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reconciliation", b"reconciliation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reconciliation", b"reconciliation", "replayed", b"replayed"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SignReconciliationResponse: typing_extensions.TypeAlias = SignReconciliationResponse
+Global___SignReconciliationResponse: _TypeAlias = SignReconciliationResponse  # noqa: Y015
 
-@typing.final
-class ListReconciliationItemsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListReconciliationItemsRequest(_message.Message):
     """The request message of `ListReconciliationItems`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    LINE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    LINE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank. It may be empty if the cluster has only one bank."""
-    window: builtins.int
+    window: _builtins.int
     """The number of a closed settlement window, or 0 for the present. All pages of the present describe the ledger
     at the moment of the first page.
     """
     line: Global___ReconciliationLine.ValueType
     """The line. Required."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
     def _unary_response(self) -> ListReconciliationItemsResponse: ...
     def _paged_response(self) -> ListReconciliationItemsResponse: ...
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        window: builtins.int = ...,
+        bank: _builtins.str = ...,
+        window: _builtins.int = ...,
         line: Global___ReconciliationLine.ValueType = ...,
-        page_token: builtins.str = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "line", b"line", "page_token", b"page_token", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "line", b"line", "page_token", b"page_token", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListReconciliationItemsRequest: typing_extensions.TypeAlias = ListReconciliationItemsRequest
+Global___ListReconciliationItemsRequest: _TypeAlias = ListReconciliationItemsRequest  # noqa: Y015
 
-@typing.final
-class ReconciliationItem(google.protobuf.message.Message):
+@_typing.final
+class ReconciliationItem(_message.Message):
     """One of the amounts of which a line consists."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    DATE_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    NOTE_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    TRANSFER_ID_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    BANK_REFERENCE_FIELD_NUMBER: builtins.int
-    SINCE_DATE_FIELD_NUMBER: builtins.int
-    NEXT_DATE_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    DATE_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    TRANSFER_ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    BANK_REFERENCE_FIELD_NUMBER: _builtins.int
+    SINCE_DATE_FIELD_NUMBER: _builtins.int
+    NEXT_DATE_FIELD_NUMBER: _builtins.int
     kind: Global___ReconciliationItemKind.ValueType
     """What the item is."""
-    date: builtins.str
+    date: _builtins.str
     """The booking date of an entry, or the day of a transaction in the cluster's time zone, written `YYYY-MM-DD`. It
     is empty for a balance.
     """
-    amount_minor: builtins.int
+    amount_minor: _builtins.int
     """What the item adds to its line, in minor units. It may be negative."""
-    account: builtins.str
+    account: _builtins.str
     """The account that the item concerns, written `user@BANK`, if there is one."""
-    name: builtins.str
+    name: _builtins.str
     """The merchant name or the display name of the owner of `account`. For an entry without an account, it is the
     sender or the recipient, if that name is still stored.
     """
-    note: builtins.str
+    note: _builtins.str
     """The reason for a deposit, a withdrawal or a correction, or the text of an entry, if that text is still stored."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """The ID of the deposit, the withdrawal or the settlement, if there is one."""
-    transfer_id: builtins.str
+    transfer_id: _builtins.str
     """The ID of the entry of the real account, if there is one (see `BankTransfer`)."""
-    actor: builtins.str
+    actor: _builtins.str
     """The person who ordered a deposit, a withdrawal, a settlement or a correction."""
-    bank_reference: builtins.str
+    bank_reference: _builtins.str
     """The real bank's own reference for an entry, if it has one."""
-    since_date: builtins.str
+    since_date: _builtins.str
     """For a correction, the first of the days up to `date` that must be downloaded to fill it. For a drawer, the day
     of the cashier's last hand-in within the reconciliation, if there is one. It is written `YYYY-MM-DD`.
     """
-    next_date: builtins.str
+    next_date: _builtins.str
     """For a drawer of a closed window, the day of the cashier's first hand-in after the close, if there is one."""
     def __init__(
         self,
         *,
         kind: Global___ReconciliationItemKind.ValueType = ...,
-        date: builtins.str = ...,
-        amount_minor: builtins.int = ...,
-        account: builtins.str = ...,
-        name: builtins.str = ...,
-        note: builtins.str = ...,
-        transaction_id: builtins.str = ...,
-        transfer_id: builtins.str = ...,
-        actor: builtins.str = ...,
-        bank_reference: builtins.str = ...,
-        since_date: builtins.str = ...,
-        next_date: builtins.str = ...,
+        date: _builtins.str = ...,
+        amount_minor: _builtins.int = ...,
+        account: _builtins.str = ...,
+        name: _builtins.str = ...,
+        note: _builtins.str = ...,
+        transaction_id: _builtins.str = ...,
+        transfer_id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        bank_reference: _builtins.str = ...,
+        since_date: _builtins.str = ...,
+        next_date: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "date", b"date", "kind", b"kind", "name", b"name", "next_date", b"next_date", "note", b"note", "since_date", b"since_date", "transaction_id", b"transaction_id", "transfer_id", b"transfer_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "actor", b"actor", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "date", b"date", "kind", b"kind", "name", b"name", "next_date", b"next_date", "note", b"note", "since_date", b"since_date", "transaction_id", b"transaction_id", "transfer_id", b"transfer_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReconciliationItem: typing_extensions.TypeAlias = ReconciliationItem
+Global___ReconciliationItem: _TypeAlias = ReconciliationItem  # noqa: Y015
 
-@typing.final
-class ListReconciliationItemsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListReconciliationItemsResponse(_message.Message):
     """The response message of `ListReconciliationItems`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    ITEMS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the amounts, as an ISO 4217 code."""
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ReconciliationItem]:
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReconciliationItem]:
         """The items on this page. A page may be short, or even empty, without being the last."""
 
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[Global___ReconciliationItem] | None = ...,
-        next_page_token: builtins.str = ...,
-        currency: builtins.str = ...,
+        items: _abc.Iterable[Global___ReconciliationItem] | None = ...,
+        next_page_token: _builtins.str = ...,
+        currency: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["currency", b"currency", "items", b"items", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["currency", b"currency", "items", b"items", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListReconciliationItemsResponse: typing_extensions.TypeAlias = ListReconciliationItemsResponse
+Global___ListReconciliationItemsResponse: _TypeAlias = ListReconciliationItemsResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import reconciliation_pb2 as interbank_dot_v1_dot_reconciliation__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/reconciliation_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/reconciliation_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ReconciliationServiceStub(object):
+class ReconciliationServiceStub:
     """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
     it.
 
@@ -56,7 +56,7 @@ class ReconciliationServiceStub(object):
                 _registered_method=True)
 
 
-class ReconciliationServiceServicer(object):
+class ReconciliationServiceServicer:
     """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
     it.
 
@@ -128,7 +128,7 @@ def add_ReconciliationServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ReconciliationService(object):
+class ReconciliationService:
     """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
     it.
 

@@ -3,77 +3,30 @@
 isort:skip_file
 The API that compares what a bank owes its account holders with the real money that the bank holds."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.reconciliation_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import reconciliation_pb2 as _reconciliation_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ReconciliationServiceGetReconciliationType = typing_extensions.TypeVar(
-    '_ReconciliationServiceGetReconciliationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.GetReconciliationRequest,
-        interbank.v1.reconciliation_pb2.GetReconciliationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.GetReconciliationRequest,
-        interbank.v1.reconciliation_pb2.GetReconciliationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.GetReconciliationRequest,
-        interbank.v1.reconciliation_pb2.GetReconciliationResponse,
-    ],
-)
 
-_ReconciliationServiceListReconciliationItemsType = typing_extensions.TypeVar(
-    '_ReconciliationServiceListReconciliationItemsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
-    ],
-)
-
-_ReconciliationServiceSignReconciliationType = typing_extensions.TypeVar(
-    '_ReconciliationServiceSignReconciliationType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
-        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
-        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
-        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
-    ],
-)
-
-class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconciliationType, _ReconciliationServiceListReconciliationItemsType, _ReconciliationServiceSignReconciliationType]):
+class ReconciliationServiceStub:
     """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
     it.
 
@@ -81,39 +34,11 @@ class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconcil
     booked by the window's last day, and the ledger at the window's close.
     """
 
-    @typing.overload
-    def __init__(self: ReconciliationServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.reconciliation_pb2.GetReconciliationRequest,
-            interbank.v1.reconciliation_pb2.GetReconciliationResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
-            interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.reconciliation_pb2.SignReconciliationRequest,
-            interbank.v1.reconciliation_pb2.SignReconciliationResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ReconciliationServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.reconciliation_pb2.GetReconciliationRequest,
-            interbank.v1.reconciliation_pb2.GetReconciliationResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
-            interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.reconciliation_pb2.SignReconciliationRequest,
-            interbank.v1.reconciliation_pb2.SignReconciliationResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetReconciliation: _ReconciliationServiceGetReconciliationType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ReconciliationServiceAsyncStub: ...
+    GetReconciliation: _grpc.UnaryUnaryMultiCallable[_reconciliation_pb2.GetReconciliationRequest, _reconciliation_pb2.GetReconciliationResponse]
     """Returns the reconciliation of one bank. For a signed window, it returns the signed figures, even if the bank is
     unavailable or retired.
 
@@ -124,14 +49,12 @@ class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconcil
     - `FAILED_PRECONDITION`: the bank keeps its own ledger, or the window is open or was rebuilt by a recovery.
     - `UNAVAILABLE`: the bank is unavailable.
     """
-
-    ListReconciliationItems: _ReconciliationServiceListReconciliationItemsType
+    ListReconciliationItems: _grpc.UnaryUnaryMultiCallable[_reconciliation_pb2.ListReconciliationItemsRequest, _reconciliation_pb2.ListReconciliationItemsResponse]
     """Returns a page of the items of one line. The items of all pages add up to the line. Items with a date come
     first, newest first. The items of a signed window come from the present records, and a last item makes them
     add up to the signed line if it has changed. The errors are those of an unsigned `GetReconciliation`.
     """
-
-    SignReconciliation: _ReconciliationServiceSignReconciliationType
+    SignReconciliation: _grpc.UnaryUnaryMultiCallable[_reconciliation_pb2.SignReconciliationRequest, _reconciliation_pb2.SignReconciliationResponse]
     """Signs a bank's reconciliation of a closed window, whose figures then never change. A later change of the
     records appears in the next window that is not signed. Signing the same figures again changes nothing.
 
@@ -142,22 +65,8 @@ class ReconciliationServiceStub(typing.Generic[_ReconciliationServiceGetReconcil
     - `UNAVAILABLE`: the bank is unavailable, the gateway's database may be stale, or its clock is not trusted.
     """
 
-ReconciliationServiceAsyncStub: typing_extensions.TypeAlias = ReconciliationServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.GetReconciliationRequest,
-        interbank.v1.reconciliation_pb2.GetReconciliationResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
-        interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.reconciliation_pb2.SignReconciliationRequest,
-        interbank.v1.reconciliation_pb2.SignReconciliationResponse,
-    ],
-]
-
-class ReconciliationServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ReconciliationServiceAsyncStub(ReconciliationServiceStub):
     """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
     it.
 
@@ -165,12 +74,48 @@ class ReconciliationServiceServicer(metaclass=abc.ABCMeta):
     booked by the window's last day, and the ledger at the window's close.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetReconciliation: _aio.UnaryUnaryMultiCallable[_reconciliation_pb2.GetReconciliationRequest, _reconciliation_pb2.GetReconciliationResponse]  # type: ignore[assignment]
+    """Returns the reconciliation of one bank. For a signed window, it returns the signed figures, even if the bank is
+    unavailable or retired.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: `bank` is empty, and the cluster has several banks.
+    - `NOT_FOUND`: the bank or the window does not exist.
+    - `FAILED_PRECONDITION`: the bank keeps its own ledger, or the window is open or was rebuilt by a recovery.
+    - `UNAVAILABLE`: the bank is unavailable.
+    """
+    ListReconciliationItems: _aio.UnaryUnaryMultiCallable[_reconciliation_pb2.ListReconciliationItemsRequest, _reconciliation_pb2.ListReconciliationItemsResponse]  # type: ignore[assignment]
+    """Returns a page of the items of one line. The items of all pages add up to the line. Items with a date come
+    first, newest first. The items of a signed window come from the present records, and a last item makes them
+    add up to the signed line if it has changed. The errors are those of an unsigned `GetReconciliation`.
+    """
+    SignReconciliation: _aio.UnaryUnaryMultiCallable[_reconciliation_pb2.SignReconciliationRequest, _reconciliation_pb2.SignReconciliationResponse]  # type: ignore[assignment]
+    """Signs a bank's reconciliation of a closed window, whose figures then never change. A later change of the
+    records appears in the next window that is not signed. Signing the same figures again changes nothing.
+
+    Errors:
+
+    - `NOT_FOUND`: the bank or the window does not exist.
+    - `FAILED_PRECONDITION`: the window is open, has an obstacle, or does not have the figures of `fingerprint`.
+    - `UNAVAILABLE`: the bank is unavailable, the gateway's database may be stale, or its clock is not trusted.
+    """
+
+class ReconciliationServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Shows what a bank owes, what it holds in its real account and in cash, and why the two differ. The gateway serves
+    it.
+
+    All figures are cumulative. For a closed settlement window, they cover the entries of the real account that were
+    booked by the window's last day, and the ledger at the window's close.
+    """
+
+    @_abc_1.abstractmethod
     def GetReconciliation(
         self,
-        request: interbank.v1.reconciliation_pb2.GetReconciliationRequest,
+        request: _reconciliation_pb2.GetReconciliationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.reconciliation_pb2.GetReconciliationResponse, collections.abc.Awaitable[interbank.v1.reconciliation_pb2.GetReconciliationResponse]]:
+    ) -> _typing.Union[_reconciliation_pb2.GetReconciliationResponse, _abc.Awaitable[_reconciliation_pb2.GetReconciliationResponse]]:
         """Returns the reconciliation of one bank. For a signed window, it returns the signed figures, even if the bank is
         unavailable or retired.
 
@@ -182,23 +127,23 @@ class ReconciliationServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListReconciliationItems(
         self,
-        request: interbank.v1.reconciliation_pb2.ListReconciliationItemsRequest,
+        request: _reconciliation_pb2.ListReconciliationItemsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse, collections.abc.Awaitable[interbank.v1.reconciliation_pb2.ListReconciliationItemsResponse]]:
+    ) -> _typing.Union[_reconciliation_pb2.ListReconciliationItemsResponse, _abc.Awaitable[_reconciliation_pb2.ListReconciliationItemsResponse]]:
         """Returns a page of the items of one line. The items of all pages add up to the line. Items with a date come
         first, newest first. The items of a signed window come from the present records, and a last item makes them
         add up to the signed line if it has changed. The errors are those of an unsigned `GetReconciliation`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SignReconciliation(
         self,
-        request: interbank.v1.reconciliation_pb2.SignReconciliationRequest,
+        request: _reconciliation_pb2.SignReconciliationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.reconciliation_pb2.SignReconciliationResponse, collections.abc.Awaitable[interbank.v1.reconciliation_pb2.SignReconciliationResponse]]:
+    ) -> _typing.Union[_reconciliation_pb2.SignReconciliationResponse, _abc.Awaitable[_reconciliation_pb2.SignReconciliationResponse]]:
         """Signs a bank's reconciliation of a closed window, whose figures then never change. A later change of the
         records appears in the next window that is not signed. Signing the same figures again changes nothing.
 
@@ -209,4 +154,4 @@ class ReconciliationServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is unavailable, the gateway's database may be stale, or its clock is not trusted.
         """
 
-def add_ReconciliationServiceServicer_to_server(servicer: ReconciliationServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ReconciliationServiceServicer_to_server(servicer: ReconciliationServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

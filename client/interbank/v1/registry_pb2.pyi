@@ -3,98 +3,110 @@
 isort:skip_file
 The internal API with which banks register at the gateway and ask for its decisions."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import interbank.v1.bank_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from interbank.v1 import bank_pb2 as _bank_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class RegisterBankRequest(google.protobuf.message.Message):
+@_typing.final
+class RegisterBankRequest(_message.Message):
     """The request message of `RegisterBank`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the bank. It must match the name in the caller's certificate."""
-    address: builtins.str
+    address: _builtins.str
     """The address at which the gateway should connect to the bank, as `host:port`. Required."""
     def _unary_response(self) -> RegisterBankResponse: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        address: builtins.str = ...,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RegisterBankRequest: typing_extensions.TypeAlias = RegisterBankRequest
+Global___RegisterBankRequest: _TypeAlias = RegisterBankRequest  # noqa: Y015
 
-@typing.final
-class RegisterBankResponse(google.protobuf.message.Message):
+@_typing.final
+class RegisterBankResponse(_message.Message):
     """The response message of `RegisterBank`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
     """The gateway's current epoch. The epoch is a counter that increases each time the gateway starts or a new
     leader takes over.
     """
     def __init__(
         self,
         *,
-        epoch: builtins.int = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RegisterBankResponse: typing_extensions.TypeAlias = RegisterBankResponse
+Global___RegisterBankResponse: _TypeAlias = RegisterBankResponse  # noqa: Y015
 
-@typing.final
-class GetDecisionsRequest(google.protobuf.message.Message):
+@_typing.final
+class GetDecisionsRequest(_message.Message):
     """The request message of `GetDecisions`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSACTIONS_FIELD_NUMBER: builtins.int
-    @property
-    def transactions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[interbank.v1.bank_pb2.TransactionKey]:
+    TRANSACTIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def transactions(self) -> _containers.RepeatedCompositeFieldContainer[_bank_pb2.TransactionKey]:
         """The in-doubt attempts whose decisions the bank needs, up to 1,000."""
 
     def _unary_response(self) -> GetDecisionsResponse: ...
     def __init__(
         self,
         *,
-        transactions: collections.abc.Iterable[interbank.v1.bank_pb2.TransactionKey] | None = ...,
+        transactions: _abc.Iterable[_bank_pb2.TransactionKey] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transactions", b"transactions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetDecisionsRequest: typing_extensions.TypeAlias = GetDecisionsRequest
+Global___GetDecisionsRequest: _TypeAlias = GetDecisionsRequest  # noqa: Y015
 
-@typing.final
-class GetDecisionsResponse(google.protobuf.message.Message):
+@_typing.final
+class GetDecisionsResponse(_message.Message):
     """The response message of `GetDecisions`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DECISIONS_FIELD_NUMBER: builtins.int
-    PROOF_FIELD_NUMBER: builtins.int
-    proof: builtins.bytes
+    DECISIONS_FIELD_NUMBER: _builtins.int
+    PROOF_FIELD_NUMBER: _builtins.int
+    proof: _builtins.bytes
     """The proof of a chain head of the gateway that covers `decisions`, as in `TransactRequest.proof`."""
-    @property
-    def decisions(self) -> interbank.v1.bank_pb2.Decisions:
+    @_builtins.property
+    def decisions(self) -> _bank_pb2.Decisions:
         """The decision on each requested attempt that has been decided. Attempts that are still in flight are omitted,
         and the bank asks about them again later.
         """
@@ -102,47 +114,58 @@ class GetDecisionsResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        decisions: interbank.v1.bank_pb2.Decisions | None = ...,
-        proof: builtins.bytes = ...,
+        decisions: _bank_pb2.Decisions | None = ...,
+        proof: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["decisions", b"decisions"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["decisions", b"decisions", "proof", b"proof"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["decisions", b"decisions", "proof", b"proof"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetDecisionsResponse: typing_extensions.TypeAlias = GetDecisionsResponse
+Global___GetDecisionsResponse: _TypeAlias = GetDecisionsResponse  # noqa: Y015
 
-@typing.final
-class ReadHistoryRequest(google.protobuf.message.Message):
+@_typing.final
+class ReadHistoryRequest(_message.Message):
     """The request message of `ReadHistory`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    QUERY_FIELD_NUMBER: builtins.int
-    query: builtins.bytes
+    QUERY_FIELD_NUMBER: _builtins.int
+    query: _builtins.bytes
     """One of the queries in `nodes.bank_history.queries`, encoded as MessagePack. Required."""
     def _unary_response(self) -> ReadHistoryResponse: ...
     def __init__(
         self,
         *,
-        query: builtins.bytes = ...,
+        query: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["query", b"query"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["query", b"query"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadHistoryRequest: typing_extensions.TypeAlias = ReadHistoryRequest
+Global___ReadHistoryRequest: _TypeAlias = ReadHistoryRequest  # noqa: Y015
 
-@typing.final
-class ReadHistoryResponse(google.protobuf.message.Message):
+@_typing.final
+class ReadHistoryResponse(_message.Message):
     """The response message of `ReadHistory`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_FIELD_NUMBER: builtins.int
-    page: builtins.bytes
+    PAGE_FIELD_NUMBER: _builtins.int
+    page: _builtins.bytes
     """The `HistoryPage` that answers the query, encoded as MessagePack."""
     def __init__(
         self,
         *,
-        page: builtins.bytes = ...,
+        page: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["page", b"page"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page", b"page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadHistoryResponse: typing_extensions.TypeAlias = ReadHistoryResponse
+Global___ReadHistoryResponse: _TypeAlias = ReadHistoryResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import registry_pb2 as interbank_dot_v1_dot_registry__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/registry_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/registry_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class RegistryServiceStub(object):
+class RegistryServiceStub:
     """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
     serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
     """
@@ -53,7 +53,7 @@ class RegistryServiceStub(object):
                 _registered_method=True)
 
 
-class RegistryServiceServicer(object):
+class RegistryServiceServicer:
     """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
     serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
     """
@@ -125,7 +125,7 @@ def add_RegistryServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class RegistryService(object):
+class RegistryService:
     """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
     serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
     """

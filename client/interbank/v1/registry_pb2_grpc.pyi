@@ -3,114 +3,39 @@
 isort:skip_file
 The internal API with which banks register at the gateway and ask for its decisions."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.registry_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import registry_pb2 as _registry_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_RegistryServiceRegisterBankType = typing_extensions.TypeVar(
-    '_RegistryServiceRegisterBankType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.RegisterBankRequest,
-        interbank.v1.registry_pb2.RegisterBankResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.RegisterBankRequest,
-        interbank.v1.registry_pb2.RegisterBankResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.RegisterBankRequest,
-        interbank.v1.registry_pb2.RegisterBankResponse,
-    ],
-)
 
-_RegistryServiceGetDecisionsType = typing_extensions.TypeVar(
-    '_RegistryServiceGetDecisionsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.GetDecisionsRequest,
-        interbank.v1.registry_pb2.GetDecisionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.GetDecisionsRequest,
-        interbank.v1.registry_pb2.GetDecisionsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.GetDecisionsRequest,
-        interbank.v1.registry_pb2.GetDecisionsResponse,
-    ],
-)
-
-_RegistryServiceReadHistoryType = typing_extensions.TypeVar(
-    '_RegistryServiceReadHistoryType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.ReadHistoryRequest,
-        interbank.v1.registry_pb2.ReadHistoryResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.ReadHistoryRequest,
-        interbank.v1.registry_pb2.ReadHistoryResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.ReadHistoryRequest,
-        interbank.v1.registry_pb2.ReadHistoryResponse,
-    ],
-)
-
-class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _RegistryServiceGetDecisionsType, _RegistryServiceReadHistoryType]):
+class RegistryServiceStub:
     """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
     serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
     """
 
-    @typing.overload
-    def __init__(self: RegistryServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.registry_pb2.RegisterBankRequest,
-            interbank.v1.registry_pb2.RegisterBankResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.registry_pb2.GetDecisionsRequest,
-            interbank.v1.registry_pb2.GetDecisionsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.registry_pb2.ReadHistoryRequest,
-            interbank.v1.registry_pb2.ReadHistoryResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: RegistryServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.registry_pb2.RegisterBankRequest,
-            interbank.v1.registry_pb2.RegisterBankResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.registry_pb2.GetDecisionsRequest,
-            interbank.v1.registry_pb2.GetDecisionsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.registry_pb2.ReadHistoryRequest,
-            interbank.v1.registry_pb2.ReadHistoryResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    RegisterBank: _RegistryServiceRegisterBankType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RegistryServiceAsyncStub: ...
+    RegisterBank: _grpc.UnaryUnaryMultiCallable[_registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse]
     """Registers the calling bank's address. The gateway stores the address durably and connects to it.
 
     Errors:
@@ -120,8 +45,7 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
     - `INVALID_ARGUMENT`: the address is malformed.
     - `UNAVAILABLE`: the bank is connected at another address, and nothing responds at the new address.
     """
-
-    GetDecisions: _RegistryServiceGetDecisionsType
+    GetDecisions: _grpc.UnaryUnaryMultiCallable[_registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse]
     """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
     has voted yes but has not received the decision. In two-phase commit, this is called an inquiry. A
     transaction between other banks gets the same answer as an unused key.
@@ -130,8 +54,7 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
 
     - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
     """
-
-    ReadHistory: _RegistryServiceReadHistoryType
+    ReadHistory: _grpc.UnaryUnaryMultiCallable[_registry_pb2.ReadHistoryRequest, _registry_pb2.ReadHistoryResponse]
     """Returns one page of the calling bank's own history, from which a stopped bank rebuilds its ledger. The page
     contains only what two-phase commit tells that bank. The gateway keeps no state between the calls.
 
@@ -142,32 +65,54 @@ class RegistryServiceStub(typing.Generic[_RegistryServiceRegisterBankType, _Regi
     - `RESOURCE_EXHAUSTED`: too many of the bank's reads are waiting.
     """
 
-RegistryServiceAsyncStub: typing_extensions.TypeAlias = RegistryServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.RegisterBankRequest,
-        interbank.v1.registry_pb2.RegisterBankResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.GetDecisionsRequest,
-        interbank.v1.registry_pb2.GetDecisionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.registry_pb2.ReadHistoryRequest,
-        interbank.v1.registry_pb2.ReadHistoryResponse,
-    ],
-]
-
-class RegistryServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class RegistryServiceAsyncStub(RegistryServiceStub):
     """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
     serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    RegisterBank: _aio.UnaryUnaryMultiCallable[_registry_pb2.RegisterBankRequest, _registry_pb2.RegisterBankResponse]  # type: ignore[assignment]
+    """Registers the calling bank's address. The gateway stores the address durably and connects to it.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: `name` differs from the name in the caller's certificate, or the bank is connected at
+      another address and the process at the new address has a stale database.
+    - `INVALID_ARGUMENT`: the address is malformed.
+    - `UNAVAILABLE`: the bank is connected at another address, and nothing responds at the new address.
+    """
+    GetDecisions: _aio.UnaryUnaryMultiCallable[_registry_pb2.GetDecisionsRequest, _registry_pb2.GetDecisionsResponse]  # type: ignore[assignment]
+    """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
+    has voted yes but has not received the decision. In two-phase commit, this is called an inquiry. A
+    transaction between other banks gets the same answer as an unused key.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
+    """
+    ReadHistory: _aio.UnaryUnaryMultiCallable[_registry_pb2.ReadHistoryRequest, _registry_pb2.ReadHistoryResponse]  # type: ignore[assignment]
+    """Returns one page of the calling bank's own history, from which a stopped bank rebuilds its ledger. The page
+    contains only what two-phase commit tells that bank. The gateway keeps no state between the calls.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the query is malformed or too large.
+    - `UNAVAILABLE`: the bank is still connected or has transactions in flight, or the gateway may be stale.
+    - `RESOURCE_EXHAUSTED`: too many of the bank's reads are waiting.
+    """
+
+class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets a bank tell the gateway its address, and ask for the decisions on its in-doubt transactions. The gateway
+    serves it. Every call fails with `PERMISSION_DENIED` if the calling bank is not admitted to the cluster.
+    """
+
+    @_abc_1.abstractmethod
     def RegisterBank(
         self,
-        request: interbank.v1.registry_pb2.RegisterBankRequest,
+        request: _registry_pb2.RegisterBankRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.registry_pb2.RegisterBankResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.RegisterBankResponse]]:
+    ) -> _typing.Union[_registry_pb2.RegisterBankResponse, _abc.Awaitable[_registry_pb2.RegisterBankResponse]]:
         """Registers the calling bank's address. The gateway stores the address durably and connects to it.
 
         Errors:
@@ -178,12 +123,12 @@ class RegistryServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the bank is connected at another address, and nothing responds at the new address.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetDecisions(
         self,
-        request: interbank.v1.registry_pb2.GetDecisionsRequest,
+        request: _registry_pb2.GetDecisionsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.registry_pb2.GetDecisionsResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.GetDecisionsResponse]]:
+    ) -> _typing.Union[_registry_pb2.GetDecisionsResponse, _abc.Awaitable[_registry_pb2.GetDecisionsResponse]]:
         """Returns the gateway's decisions on transactions that are in doubt at the calling bank, meaning that the bank
         has voted yes but has not received the decision. In two-phase commit, this is called an inquiry. A
         transaction between other banks gets the same answer as an unused key.
@@ -193,12 +138,12 @@ class RegistryServiceServicer(metaclass=abc.ABCMeta):
         - `INVALID_ARGUMENT`: the request contains a malformed key, or more than 1,000 keys.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReadHistory(
         self,
-        request: interbank.v1.registry_pb2.ReadHistoryRequest,
+        request: _registry_pb2.ReadHistoryRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.registry_pb2.ReadHistoryResponse, collections.abc.Awaitable[interbank.v1.registry_pb2.ReadHistoryResponse]]:
+    ) -> _typing.Union[_registry_pb2.ReadHistoryResponse, _abc.Awaitable[_registry_pb2.ReadHistoryResponse]]:
         """Returns one page of the calling bank's own history, from which a stopped bank rebuilds its ledger. The page
         contains only what two-phase commit tells that bank. The gateway keeps no state between the calls.
 
@@ -209,4 +154,4 @@ class RegistryServiceServicer(metaclass=abc.ABCMeta):
         - `RESOURCE_EXHAUSTED`: too many of the bank's reads are waiting.
         """
 
-def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

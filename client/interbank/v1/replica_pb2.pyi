@@ -3,60 +3,64 @@
 isort:skip_file
 The internal API through which a follower replica, or the HTTP API, forwards calls to a node's leader."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class ForwardRequest(google.protobuf.message.Message):
+@_typing.final
+class ForwardRequest(_message.Message):
     """A batch of calls that is forwarded to the leader."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CALLS_FIELD_NUMBER: builtins.int
-    @property
-    def calls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ForwardedCall]:
+    CALLS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForwardedCall]:
         """The calls for the leader to run."""
 
     def _streamed_response(self) -> ForwardResponse: ...
     def __init__(
         self,
         *,
-        calls: collections.abc.Iterable[Global___ForwardedCall] | None = ...,
+        calls: _abc.Iterable[Global___ForwardedCall] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["calls", b"calls"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForwardRequest: typing_extensions.TypeAlias = ForwardRequest
+Global___ForwardRequest: _TypeAlias = ForwardRequest  # noqa: Y015
 
-@typing.final
-class ForwardedCall(google.protobuf.message.Message):
+@_typing.final
+class ForwardedCall(_message.Message):
     """One unary call that is forwarded to the leader."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    METHOD_FIELD_NUMBER: builtins.int
-    METADATA_FIELD_NUMBER: builtins.int
-    REQUEST_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """A number that identifies the call, and is repeated in its result. It must be unique within the stream."""
-    method: builtins.str
+    method: _builtins.str
     """The full name of the RPC, in the form `/package.Service/Method`."""
-    request: builtins.bytes
+    request: _builtins.bytes
     """The serialized request message of the call."""
-    @property
-    def metadata(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def metadata(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The call's metadata, as a flat list of alternating keys and values. It contains the original caller's token
         and certificate, and the request ID.
         """
@@ -64,59 +68,71 @@ class ForwardedCall(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        method: builtins.str = ...,
-        metadata: collections.abc.Iterable[builtins.str] | None = ...,
-        request: builtins.bytes = ...,
+        number: _builtins.int = ...,
+        method: _builtins.str = ...,
+        metadata: _abc.Iterable[_builtins.str] | None = ...,
+        request: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["metadata", b"metadata", "method", b"method", "number", b"number", "request", b"request"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "method", b"method", "number", b"number", "request", b"request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForwardedCall: typing_extensions.TypeAlias = ForwardedCall
+Global___ForwardedCall: _TypeAlias = ForwardedCall  # noqa: Y015
 
-@typing.final
-class ForwardResponse(google.protobuf.message.Message):
+@_typing.final
+class ForwardResponse(_message.Message):
     """A batch of results of forwarded calls."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULTS_FIELD_NUMBER: builtins.int
-    @property
-    def results(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ForwardedResult]:
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForwardedResult]:
         """The results of calls that were sent earlier on the stream, in any order."""
 
     def __init__(
         self,
         *,
-        results: collections.abc.Iterable[Global___ForwardedResult] | None = ...,
+        results: _abc.Iterable[Global___ForwardedResult] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["results", b"results"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForwardResponse: typing_extensions.TypeAlias = ForwardResponse
+Global___ForwardResponse: _TypeAlias = ForwardResponse  # noqa: Y015
 
-@typing.final
-class ForwardedResult(google.protobuf.message.Message):
+@_typing.final
+class ForwardedResult(_message.Message):
     """The result of one forwarded call."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    RESPONSE_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The `number` of the call that this result belongs to."""
-    response: builtins.bytes
+    response: _builtins.bytes
     """The serialized response message. It is set if the call succeeded."""
-    status: builtins.bytes
+    status: _builtins.bytes
     """The error, as a serialized `google.rpc.Status`. It is set if the call failed."""
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        response: builtins.bytes = ...,
-        status: builtins.bytes = ...,
+        number: _builtins.int = ...,
+        response: _builtins.bytes = ...,
+        status: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["response", b"response", "result", b"result", "status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["number", b"number", "response", b"response", "result", b"result", "status", b"status"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["result", b"result"]) -> typing.Literal["response", "status"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["response", b"response", "result", b"result", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "response", b"response", "result", b"result", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["response", "status"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
 
-Global___ForwardedResult: typing_extensions.TypeAlias = ForwardedResult
+Global___ForwardedResult: _TypeAlias = ForwardedResult  # noqa: Y015

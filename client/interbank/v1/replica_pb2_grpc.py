@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import replica_pb2 as interbank_dot_v1_dot_replica__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/replica_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/replica_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class ReplicaServiceStub(object):
+class ReplicaServiceStub:
     """Receives batches of calls that other processes forward to the leader of a node.
     """
 
@@ -42,7 +42,7 @@ class ReplicaServiceStub(object):
                 _registered_method=True)
 
 
-class ReplicaServiceServicer(object):
+class ReplicaServiceServicer:
     """Receives batches of calls that other processes forward to the leader of a node.
     """
 
@@ -77,7 +77,7 @@ def add_ReplicaServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class ReplicaService(object):
+class ReplicaService:
     """Receives batches of calls that other processes forward to the leader of a node.
     """
 

@@ -3,64 +3,37 @@
 isort:skip_file
 The internal API through which a follower replica, or the HTTP API, forwards calls to a node's leader."""
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.replica_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import replica_pb2 as _replica_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_ReplicaServiceForwardType = typing_extensions.TypeVar(
-    '_ReplicaServiceForwardType',
-    grpc.StreamStreamMultiCallable[
-        interbank.v1.replica_pb2.ForwardRequest,
-        interbank.v1.replica_pb2.ForwardResponse,
-    ],
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.replica_pb2.ForwardRequest,
-        interbank.v1.replica_pb2.ForwardResponse,
-    ],
-    default=grpc.StreamStreamMultiCallable[
-        interbank.v1.replica_pb2.ForwardRequest,
-        interbank.v1.replica_pb2.ForwardResponse,
-    ],
-)
 
-class ReplicaServiceStub(typing.Generic[_ReplicaServiceForwardType]):
+class ReplicaServiceStub:
     """Receives batches of calls that other processes forward to the leader of a node."""
 
-    @typing.overload
-    def __init__(self: ReplicaServiceStub[
-        grpc.StreamStreamMultiCallable[
-            interbank.v1.replica_pb2.ForwardRequest,
-            interbank.v1.replica_pb2.ForwardResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ReplicaServiceStub[
-        grpc.aio.StreamStreamMultiCallable[
-            interbank.v1.replica_pb2.ForwardRequest,
-            interbank.v1.replica_pb2.ForwardResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Forward: _ReplicaServiceForwardType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ReplicaServiceAsyncStub: ...
+    Forward: _grpc.StreamStreamMultiCallable[_replica_pb2.ForwardRequest, _replica_pb2.ForwardResponse]
     """Runs batches of idempotent unary calls, each as if its original caller had sent it directly. The first
     response is empty, and confirms that the stream has reached the leader. If the stream ends before a call has a
     result, the outcome of that call is unknown.
@@ -72,22 +45,32 @@ class ReplicaServiceStub(typing.Generic[_ReplicaServiceForwardType]):
     caller receives `PERMISSION_DENIED`.
     """
 
-ReplicaServiceAsyncStub: typing_extensions.TypeAlias = ReplicaServiceStub[
-    grpc.aio.StreamStreamMultiCallable[
-        interbank.v1.replica_pb2.ForwardRequest,
-        interbank.v1.replica_pb2.ForwardResponse,
-    ],
-]
-
-class ReplicaServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ReplicaServiceAsyncStub(ReplicaServiceStub):
     """Receives batches of calls that other processes forward to the leader of a node."""
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Forward: _aio.StreamStreamMultiCallable[_replica_pb2.ForwardRequest, _replica_pb2.ForwardResponse]  # type: ignore[assignment]
+    """Runs batches of idempotent unary calls, each as if its original caller had sent it directly. The first
+    response is empty, and confirms that the stream has reached the leader. If the stream ends before a call has a
+    result, the outcome of that call is unknown.
+
+    The leader does not write the payments that it accepts on this stream to its request log. The forwarding
+    process logs them instead.
+
+    Only a replica of the same node may call this RPC. At the gateway, the HTTP API may also call it. Any other
+    caller receives `PERMISSION_DENIED`.
+    """
+
+class ReplicaServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Receives batches of calls that other processes forward to the leader of a node."""
+
+    @_abc_1.abstractmethod
     def Forward(
         self,
-        request_iterator: _MaybeAsyncIterator[interbank.v1.replica_pb2.ForwardRequest],
+        request_iterator: _MaybeAsyncIterator[_replica_pb2.ForwardRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[interbank.v1.replica_pb2.ForwardResponse], collections.abc.AsyncIterator[interbank.v1.replica_pb2.ForwardResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_replica_pb2.ForwardResponse], _abc.AsyncIterator[_replica_pb2.ForwardResponse]]:
         """Runs batches of idempotent unary calls, each as if its original caller had sent it directly. The first
         response is empty, and confirms that the stream has reached the leader. If the stream ends before a call has a
         result, the outcome of that call is unknown.
@@ -99,4 +82,4 @@ class ReplicaServiceServicer(metaclass=abc.ABCMeta):
         caller receives `PERMISSION_DENIED`.
         """
 
-def add_ReplicaServiceServicer_to_server(servicer: ReplicaServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ReplicaServiceServicer_to_server(servicer: ReplicaServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -11,30 +11,30 @@ all its debts are confirmed.
 Totals in this API are decimal strings in minor units (paise for INR), because they can exceed 64 bits.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import interbank.v1.operator_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from interbank.v1 import operator_pb2 as _operator_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _WindowState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _WindowStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_WindowState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _WindowStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_WindowState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     WINDOW_STATE_UNSPECIFIED: _WindowState.ValueType  # 0
     WINDOW_STATE_OPEN: _WindowState.ValueType  # 1
     """The window is the current one, and receives every new decision."""
@@ -53,265 +53,279 @@ WINDOW_STATE_CLOSED: WindowState.ValueType  # 2
 """The window receives no more decisions, and its debts, if any, are fixed but have not all been settled."""
 WINDOW_STATE_SETTLED: WindowState.ValueType  # 3
 """Each of the window's debts has been confirmed as paid, by an operator or by its creditor."""
-Global___WindowState: typing_extensions.TypeAlias = WindowState
+Global___WindowState: _TypeAlias = WindowState  # noqa: Y015
 
-@typing.final
-class Window(google.protobuf.message.Message):
+@_typing.final
+class Window(_message.Message):
     """A settlement window: a consecutive range of the gateway's decisions that the banks settle together."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    AFTER_SEQUENCE_FIELD_NUMBER: builtins.int
-    UNTIL_SEQUENCE_FIELD_NUMBER: builtins.int
-    OPENED_AT_FIELD_NUMBER: builtins.int
-    CLOSED_AT_FIELD_NUMBER: builtins.int
-    CLOSED_BY_FIELD_NUMBER: builtins.int
-    SETTLED_AT_FIELD_NUMBER: builtins.int
-    SETTLED_BY_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    IS_RECOVERED_FIELD_NUMBER: builtins.int
-    TRANSFERS_FIELD_NUMBER: builtins.int
-    BANKS_FIELD_NUMBER: builtins.int
-    DEBTS_FIELD_NUMBER: builtins.int
-    SETTLED_DEBTS_FIELD_NUMBER: builtins.int
-    NEEDS_SETTLEMENT_FIELD_NUMBER: builtins.int
-    SETTLEMENTS_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    AFTER_SEQUENCE_FIELD_NUMBER: _builtins.int
+    UNTIL_SEQUENCE_FIELD_NUMBER: _builtins.int
+    OPENED_AT_FIELD_NUMBER: _builtins.int
+    CLOSED_AT_FIELD_NUMBER: _builtins.int
+    CLOSED_BY_FIELD_NUMBER: _builtins.int
+    SETTLED_AT_FIELD_NUMBER: _builtins.int
+    SETTLED_BY_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    IS_RECOVERED_FIELD_NUMBER: _builtins.int
+    TRANSFERS_FIELD_NUMBER: _builtins.int
+    BANKS_FIELD_NUMBER: _builtins.int
+    DEBTS_FIELD_NUMBER: _builtins.int
+    SETTLED_DEBTS_FIELD_NUMBER: _builtins.int
+    NEEDS_SETTLEMENT_FIELD_NUMBER: _builtins.int
+    SETTLEMENTS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the window. Windows are numbered consecutively, starting at 1."""
     state: Global___WindowState.ValueType
     """Whether the window is open, closed or settled."""
-    after_sequence: builtins.int
+    after_sequence: _builtins.int
     """The sequence number of the last decision before this window. The window contains the decisions after it, up to
     and including `until_sequence`.
     """
-    until_sequence: builtins.int
+    until_sequence: _builtins.int
     """The sequence number of the last decision in this window. For the open window, it is the most recent decision
     so far.
     """
-    closed_by: builtins.str
+    closed_by: _builtins.str
     """The name of the operator who closed the window, or `@gateway` if it was closed on schedule. It is empty while
     the window is open.
     """
-    settled_by: builtins.str
+    settled_by: _builtins.str
     """The name of the operator or of the bank that confirmed the last debt. It is empty until the window is settled."""
-    reference: builtins.str
+    reference: _builtins.str
     """A summary of the references in `settlements`: the different ones, separated by semicolons, and shortened to
     140 characters. It is empty until the window is settled.
     """
-    is_recovered: builtins.bool
+    is_recovered: _builtins.bool
     """True if this window is a substitute for windows that were lost with the gateway's database. It contains only
     the amounts that those windows had settled.
     """
-    transfers: builtins.int
+    transfers: _builtins.int
     """The number of committed payments, captures and refunds in the window, including those between two accounts at
     the same bank.
     """
-    needs_settlement: builtins.bool
+    needs_settlement: _builtins.bool
     """True if the window is closed, has debts, and is not settled yet. A window without debts, such as every window
     of a cluster with one bank, can remain closed.
     """
-    @property
-    def opened_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def opened_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was opened. It is not set for the first window, which starts with the gateway's
         first decision.
         """
 
-    @property
-    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def closed_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was closed. It is not set while the window is open."""
 
-    @property
-    def settled_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def settled_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was settled. It is not set until then."""
 
-    @property
-    def banks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___WindowPosition]:
+    @_builtins.property
+    def banks(self) -> _containers.RepeatedCompositeFieldContainer[Global___WindowPosition]:
         """The position of each bank that took part in the window's transfers, ordered by bank name."""
 
-    @property
-    def debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Debt]:
+    @_builtins.property
+    def debts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Debt]:
         """The net debts between pairs of banks that result from the window's transfers."""
 
-    @property
-    def settled_debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Debt]:
+    @_builtins.property
+    def settled_debts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Debt]:
         """The items of `debts` that have been cleared in the banks' ledgers. A closed window can be partly settled, for
         example while one bank is unavailable.
         """
 
-    @property
-    def settlements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___DebtSettlement]:
+    @_builtins.property
+    def settlements(self) -> _containers.RepeatedCompositeFieldContainer[Global___DebtSettlement]:
         """The confirmations of the `settled_debts`, oldest first. A window that `is_recovered` may lack some."""
 
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
+        number: _builtins.int = ...,
         state: Global___WindowState.ValueType = ...,
-        after_sequence: builtins.int = ...,
-        until_sequence: builtins.int = ...,
-        opened_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        closed_by: builtins.str = ...,
-        settled_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        settled_by: builtins.str = ...,
-        reference: builtins.str = ...,
-        is_recovered: builtins.bool = ...,
-        transfers: builtins.int = ...,
-        banks: collections.abc.Iterable[Global___WindowPosition] | None = ...,
-        debts: collections.abc.Iterable[Global___Debt] | None = ...,
-        settled_debts: collections.abc.Iterable[Global___Debt] | None = ...,
-        needs_settlement: builtins.bool = ...,
-        settlements: collections.abc.Iterable[Global___DebtSettlement] | None = ...,
+        after_sequence: _builtins.int = ...,
+        until_sequence: _builtins.int = ...,
+        opened_at: _timestamp_pb2.Timestamp | None = ...,
+        closed_at: _timestamp_pb2.Timestamp | None = ...,
+        closed_by: _builtins.str = ...,
+        settled_at: _timestamp_pb2.Timestamp | None = ...,
+        settled_by: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        is_recovered: _builtins.bool = ...,
+        transfers: _builtins.int = ...,
+        banks: _abc.Iterable[Global___WindowPosition] | None = ...,
+        debts: _abc.Iterable[Global___Debt] | None = ...,
+        settled_debts: _abc.Iterable[Global___Debt] | None = ...,
+        needs_settlement: _builtins.bool = ...,
+        settlements: _abc.Iterable[Global___DebtSettlement] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Window: typing_extensions.TypeAlias = Window
+Global___Window: _TypeAlias = Window  # noqa: Y015
 
-@typing.final
-class DebtSettlement(google.protobuf.message.Message):
+@_typing.final
+class DebtSettlement(_message.Message):
     """The confirmation that one debt of a window has been paid."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DEBTOR_FIELD_NUMBER: builtins.int
-    CREDITOR_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    SETTLED_AT_FIELD_NUMBER: builtins.int
-    SETTLED_BY_FIELD_NUMBER: builtins.int
-    TRANSACTION_ID_FIELD_NUMBER: builtins.int
-    debtor: builtins.str
+    DEBTOR_FIELD_NUMBER: _builtins.int
+    CREDITOR_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    SETTLED_AT_FIELD_NUMBER: _builtins.int
+    SETTLED_BY_FIELD_NUMBER: _builtins.int
+    TRANSACTION_ID_FIELD_NUMBER: _builtins.int
+    debtor: _builtins.str
     """The name of the bank that has paid."""
-    creditor: builtins.str
+    creditor: _builtins.str
     """The name of the bank that was paid."""
-    reference: builtins.str
+    reference: _builtins.str
     """The reference of the transfer that paid the debt. It is empty if a recovery has lost it."""
-    settled_by: builtins.str
+    settled_by: _builtins.str
     """The name of the operator who confirmed the debt, or that of the creditor if it did so itself."""
-    transaction_id: builtins.str
+    transaction_id: _builtins.str
     """The ID of the transaction that cleared the debt in the banks' ledgers."""
-    @property
-    def settled_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def settled_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the debt was settled."""
 
     def __init__(
         self,
         *,
-        debtor: builtins.str = ...,
-        creditor: builtins.str = ...,
-        reference: builtins.str = ...,
-        settled_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        settled_by: builtins.str = ...,
-        transaction_id: builtins.str = ...,
+        debtor: _builtins.str = ...,
+        creditor: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        settled_at: _timestamp_pb2.Timestamp | None = ...,
+        settled_by: _builtins.str = ...,
+        transaction_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["settled_at", b"settled_at"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["creditor", b"creditor", "debtor", b"debtor", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "transaction_id", b"transaction_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settled_at", b"settled_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["creditor", b"creditor", "debtor", b"debtor", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "transaction_id", b"transaction_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DebtSettlement: typing_extensions.TypeAlias = DebtSettlement
+Global___DebtSettlement: _TypeAlias = DebtSettlement  # noqa: Y015
 
-@typing.final
-class WindowPosition(google.protobuf.message.Message):
+@_typing.final
+class WindowPosition(_message.Message):
     """The totals of one bank's transfers in a settlement window."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    OUT_COUNT_FIELD_NUMBER: builtins.int
-    OUT_MINOR_FIELD_NUMBER: builtins.int
-    IN_COUNT_FIELD_NUMBER: builtins.int
-    IN_MINOR_FIELD_NUMBER: builtins.int
-    WITHIN_COUNT_FIELD_NUMBER: builtins.int
-    WITHIN_MINOR_FIELD_NUMBER: builtins.int
-    NET_MINOR_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    OUT_COUNT_FIELD_NUMBER: _builtins.int
+    OUT_MINOR_FIELD_NUMBER: _builtins.int
+    IN_COUNT_FIELD_NUMBER: _builtins.int
+    IN_MINOR_FIELD_NUMBER: _builtins.int
+    WITHIN_COUNT_FIELD_NUMBER: _builtins.int
+    WITHIN_MINOR_FIELD_NUMBER: _builtins.int
+    NET_MINOR_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the totals, as an ISO 4217 code such as `INR`."""
-    out_count: builtins.int
+    out_count: _builtins.int
     """The number of transfers from this bank's customers to other banks."""
-    out_minor: builtins.str
+    out_minor: _builtins.str
     """The total of the transfers from this bank's customers to other banks, in minor units, as a decimal string."""
-    in_count: builtins.int
+    in_count: _builtins.int
     """The number of transfers from other banks to this bank's customers."""
-    in_minor: builtins.str
+    in_minor: _builtins.str
     """The total of the transfers from other banks to this bank's customers, in minor units, as a decimal string."""
-    within_count: builtins.int
+    within_count: _builtins.int
     """The number of transfers between two accounts at this bank."""
-    within_minor: builtins.str
+    within_minor: _builtins.str
     """The total of the transfers between two accounts at this bank, in minor units, as a decimal string."""
-    net_minor: builtins.str
+    net_minor: _builtins.str
     """The bank's net position, which is `in_minor` minus `out_minor`, in minor units, as a decimal string. When the
     window is settled, the bank receives this amount if it is positive, and pays it if it is negative.
     """
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        currency: builtins.str = ...,
-        out_count: builtins.int = ...,
-        out_minor: builtins.str = ...,
-        in_count: builtins.int = ...,
-        in_minor: builtins.str = ...,
-        within_count: builtins.int = ...,
-        within_minor: builtins.str = ...,
-        net_minor: builtins.str = ...,
+        bank: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        out_count: _builtins.int = ...,
+        out_minor: _builtins.str = ...,
+        in_count: _builtins.int = ...,
+        in_minor: _builtins.str = ...,
+        within_count: _builtins.int = ...,
+        within_minor: _builtins.str = ...,
+        net_minor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "currency", b"currency", "in_count", b"in_count", "in_minor", b"in_minor", "net_minor", b"net_minor", "out_count", b"out_count", "out_minor", b"out_minor", "within_count", b"within_count", "within_minor", b"within_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "currency", b"currency", "in_count", b"in_count", "in_minor", b"in_minor", "net_minor", b"net_minor", "out_count", b"out_count", "out_minor", b"out_minor", "within_count", b"within_count", "within_minor", b"within_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WindowPosition: typing_extensions.TypeAlias = WindowPosition
+Global___WindowPosition: _TypeAlias = WindowPosition  # noqa: Y015
 
-@typing.final
-class Debt(google.protobuf.message.Message):
+@_typing.final
+class Debt(_message.Message):
     """The net amount that one bank owes another for the transfers between them in a settlement window. The debtor pays
     it outside the cluster.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DEBTOR_FIELD_NUMBER: builtins.int
-    CREDITOR_FIELD_NUMBER: builtins.int
-    AMOUNT_MINOR_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    debtor: builtins.str
+    DEBTOR_FIELD_NUMBER: _builtins.int
+    CREDITOR_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    debtor: _builtins.str
     """The name of the bank that must pay."""
-    creditor: builtins.str
+    creditor: _builtins.str
     """The name of the bank that is owed the money."""
-    amount_minor: builtins.str
+    amount_minor: _builtins.str
     """The amount of the debt, in minor units, as a decimal string."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the debt, as an ISO 4217 code such as `INR`."""
-    error: builtins.str
+    error: _builtins.str
     """The reason why the debt could not be cleared in the banks' ledgers. It is set only in
     `SettleWindowResponse.remaining`.
     """
     def __init__(
         self,
         *,
-        debtor: builtins.str = ...,
-        creditor: builtins.str = ...,
-        amount_minor: builtins.str = ...,
-        currency: builtins.str = ...,
-        error: builtins.str = ...,
+        debtor: _builtins.str = ...,
+        creditor: _builtins.str = ...,
+        amount_minor: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["amount_minor", b"amount_minor", "creditor", b"creditor", "currency", b"currency", "debtor", b"debtor", "error", b"error"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "creditor", b"creditor", "currency", b"currency", "debtor", b"debtor", "error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Debt: typing_extensions.TypeAlias = Debt
+Global___Debt: _TypeAlias = Debt  # noqa: Y015
 
-@typing.final
-class ListWindowsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListWindowsRequest(_message.Message):
     """The request message of `ListWindows`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    page_size: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
     """The maximum number of windows to return. The default is 20, and values above 1,000 are treated as 1,000."""
-    before: builtins.int
+    before: _builtins.int
     """The pagination cursor: only windows with a lower number are returned. Pass the number of the last window on
     the previous page, or 0 for the first page. The last page ends with window 1.
     """
@@ -320,250 +334,281 @@ class ListWindowsRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        page_size: builtins.int = ...,
-        before: builtins.int = ...,
+        page_size: _builtins.int = ...,
+        before: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["before", b"before", "page_size", b"page_size"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "page_size", b"page_size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListWindowsRequest: typing_extensions.TypeAlias = ListWindowsRequest
+Global___ListWindowsRequest: _TypeAlias = ListWindowsRequest  # noqa: Y015
 
-@typing.final
-class ListWindowsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListWindowsResponse(_message.Message):
     """The response message of `ListWindows`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOWS_FIELD_NUMBER: builtins.int
-    @property
-    def windows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Window]:
+    WINDOWS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def windows(self) -> _containers.RepeatedCompositeFieldContainer[Global___Window]:
         """The windows on this page, newest first, without their `banks` and `debts`."""
 
     def __init__(
         self,
         *,
-        windows: collections.abc.Iterable[Global___Window] | None = ...,
+        windows: _abc.Iterable[Global___Window] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["windows", b"windows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["windows", b"windows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListWindowsResponse: typing_extensions.TypeAlias = ListWindowsResponse
+Global___ListWindowsResponse: _TypeAlias = ListWindowsResponse  # noqa: Y015
 
-@typing.final
-class GetWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class GetWindowRequest(_message.Message):
     """The request message of `GetWindow`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    INCLUDE_BALANCES_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    INCLUDE_BALANCES_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the window to return, or 0 for the window that is currently open."""
-    include_balances: builtins.bool
+    include_balances: _builtins.bool
     """If true, the response also contains `balances`. The gateway then asks the banks, which can take a few seconds."""
     def _unary_response(self) -> GetWindowResponse: ...
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        include_balances: builtins.bool = ...,
+        number: _builtins.int = ...,
+        include_balances: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["include_balances", b"include_balances", "number", b"number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_balances", b"include_balances", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetWindowRequest: typing_extensions.TypeAlias = GetWindowRequest
+Global___GetWindowRequest: _TypeAlias = GetWindowRequest  # noqa: Y015
 
-@typing.final
-class GetWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class GetWindowResponse(_message.Message):
     """The response message of `GetWindow`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    BALANCES_FIELD_NUMBER: builtins.int
-    @property
+    WINDOW_FIELD_NUMBER: _builtins.int
+    BALANCES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def window(self) -> Global___Window:
         """The window, including its `banks` and `debts`."""
 
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___WindowBalance]:
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___WindowBalance]:
         """The deposits, withdrawals and closing balance of each bank, ordered by bank name, if they were requested."""
 
     def __init__(
         self,
         *,
         window: Global___Window | None = ...,
-        balances: collections.abc.Iterable[Global___WindowBalance] | None = ...,
+        balances: _abc.Iterable[Global___WindowBalance] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["balances", b"balances", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetWindowResponse: typing_extensions.TypeAlias = GetWindowResponse
+Global___GetWindowResponse: _TypeAlias = GetWindowResponse  # noqa: Y015
 
-@typing.final
-class WindowBalance(google.protobuf.message.Message):
+@_typing.final
+class WindowBalance(_message.Message):
     """The money that entered and left one bank's accounts from outside the cluster during a settlement window."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BANK_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    DEPOSITS_MINOR_FIELD_NUMBER: builtins.int
-    WITHDRAWALS_MINOR_FIELD_NUMBER: builtins.int
-    CLOSING_MINOR_FIELD_NUMBER: builtins.int
-    bank: builtins.str
+    BANK_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    DEPOSITS_MINOR_FIELD_NUMBER: _builtins.int
+    WITHDRAWALS_MINOR_FIELD_NUMBER: _builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
     """The name of the bank."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of the totals, as an ISO 4217 code such as `INR`."""
-    deposits_minor: builtins.str
+    deposits_minor: _builtins.str
     """The total of the deposits and of new accounts' opening balances, in minor units, as a decimal string."""
-    withdrawals_minor: builtins.str
+    withdrawals_minor: _builtins.str
     """The total of the withdrawals, in minor units, as a decimal string."""
-    closing_minor: builtins.str
+    closing_minor: _builtins.str
     """The sum of the customers' posted balances at the end of the window, in minor units, as a decimal string. It is
     empty if the bank is unavailable, is retired or keeps its own ledger, or if the window `is_recovered`.
     """
     def __init__(
         self,
         *,
-        bank: builtins.str = ...,
-        currency: builtins.str = ...,
-        deposits_minor: builtins.str = ...,
-        withdrawals_minor: builtins.str = ...,
-        closing_minor: builtins.str = ...,
+        bank: _builtins.str = ...,
+        currency: _builtins.str = ...,
+        deposits_minor: _builtins.str = ...,
+        withdrawals_minor: _builtins.str = ...,
+        closing_minor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bank", b"bank", "closing_minor", b"closing_minor", "currency", b"currency", "deposits_minor", b"deposits_minor", "withdrawals_minor", b"withdrawals_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "closing_minor", b"closing_minor", "currency", b"currency", "deposits_minor", b"deposits_minor", "withdrawals_minor", b"withdrawals_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WindowBalance: typing_extensions.TypeAlias = WindowBalance
+Global___WindowBalance: _TypeAlias = WindowBalance  # noqa: Y015
 
-@typing.final
-class ListWindowAccountsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListWindowAccountsRequest(_message.Message):
     """The request message of `ListWindowAccounts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    MERCHANTS_ONLY_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    MERCHANTS_ONLY_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the window. Required."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The `next_page_token` of the previous page. Leave it empty to request the first page."""
-    merchants_only: builtins.bool
+    merchants_only: _builtins.bool
     """If true, only the accounts of users who are merchants now are returned."""
     def _unary_response(self) -> ListWindowAccountsResponse: ...
     def _paged_response(self) -> ListWindowAccountsResponse: ...
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        page_token: builtins.str = ...,
-        merchants_only: builtins.bool = ...,
+        number: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        merchants_only: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["merchants_only", b"merchants_only", "number", b"number", "page_token", b"page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["merchants_only", b"merchants_only", "number", b"number", "page_token", b"page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListWindowAccountsRequest: typing_extensions.TypeAlias = ListWindowAccountsRequest
+Global___ListWindowAccountsRequest: _TypeAlias = ListWindowAccountsRequest  # noqa: Y015
 
-@typing.final
-class ListWindowAccountsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListWindowAccountsResponse(_message.Message):
     """The response message of `ListWindowAccounts`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    CURRENCY_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    ACCOUNTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    CURRENCY_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The value to pass as `page_token` to request the next page. It is empty on the last page."""
-    currency: builtins.str
+    currency: _builtins.str
     """The currency of all amounts, as an ISO 4217 code such as `INR`."""
-    @property
-    def accounts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___WindowAccount]:
+    @_builtins.property
+    def accounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___WindowAccount]:
         """The accounts on this page, ordered by user and bank. A page can be empty although more pages follow."""
 
     def __init__(
         self,
         *,
-        accounts: collections.abc.Iterable[Global___WindowAccount] | None = ...,
-        next_page_token: builtins.str = ...,
-        currency: builtins.str = ...,
+        accounts: _abc.Iterable[Global___WindowAccount] | None = ...,
+        next_page_token: _builtins.str = ...,
+        currency: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accounts", b"accounts", "currency", b"currency", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accounts", b"accounts", "currency", b"currency", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListWindowAccountsResponse: typing_extensions.TypeAlias = ListWindowAccountsResponse
+Global___ListWindowAccountsResponse: _TypeAlias = ListWindowAccountsResponse  # noqa: Y015
 
-@typing.final
-class WindowAccount(google.protobuf.message.Message):
+@_typing.final
+class WindowAccount(_message.Message):
     """The figures of one account in a settlement window. Amounts are decimal strings in minor units."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCOUNT_FIELD_NUMBER: builtins.int
-    MERCHANT_NAME_FIELD_NUMBER: builtins.int
-    OPENING_MINOR_FIELD_NUMBER: builtins.int
-    IN_MINOR_FIELD_NUMBER: builtins.int
-    OUT_MINOR_FIELD_NUMBER: builtins.int
-    CLOSING_MINOR_FIELD_NUMBER: builtins.int
-    HAS_OWN_LEDGER_FIELD_NUMBER: builtins.int
-    IS_BANK_RETIRED_FIELD_NUMBER: builtins.int
-    REFUNDS_MINOR_FIELD_NUMBER: builtins.int
-    WITHDRAWALS_MINOR_FIELD_NUMBER: builtins.int
-    DISPLAY_NAME_FIELD_NUMBER: builtins.int
-    IS_CASHIER_FIELD_NUMBER: builtins.int
-    account: builtins.str
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    MERCHANT_NAME_FIELD_NUMBER: _builtins.int
+    OPENING_MINOR_FIELD_NUMBER: _builtins.int
+    IN_MINOR_FIELD_NUMBER: _builtins.int
+    OUT_MINOR_FIELD_NUMBER: _builtins.int
+    CLOSING_MINOR_FIELD_NUMBER: _builtins.int
+    HAS_OWN_LEDGER_FIELD_NUMBER: _builtins.int
+    IS_BANK_RETIRED_FIELD_NUMBER: _builtins.int
+    REFUNDS_MINOR_FIELD_NUMBER: _builtins.int
+    WITHDRAWALS_MINOR_FIELD_NUMBER: _builtins.int
+    DISPLAY_NAME_FIELD_NUMBER: _builtins.int
+    IS_CASHIER_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
     """The account, written as `user@BANK`."""
-    merchant_name: builtins.str
+    merchant_name: _builtins.str
     """The current name of the owner's business, if the owner is a merchant."""
-    opening_minor: builtins.str
+    opening_minor: _builtins.str
     """The posted balance at the start of the window. It is empty if the bank keeps its own ledger, or if the bank is
     retired and the gateway has no record of opening the account.
     """
-    in_minor: builtins.str
+    in_minor: _builtins.str
     """The total of all credits, including deposits and the initial balance of an account opened in this window."""
-    out_minor: builtins.str
+    out_minor: _builtins.str
     """The total of all debits, including withdrawals."""
-    closing_minor: builtins.str
+    closing_minor: _builtins.str
     """The posted balance at the end of the window. It is empty if `opening_minor` is empty."""
-    has_own_ledger: builtins.bool
+    has_own_ledger: _builtins.bool
     """True if the account's bank keeps its own ledger, and has not been retired."""
-    is_bank_retired: builtins.bool
+    is_bank_retired: _builtins.bool
     """True if the account's bank has left the cluster by now."""
-    refunds_minor: builtins.str
+    refunds_minor: _builtins.str
     """The part of `out_minor` that the account refunded to its payers, including an operator's reversals."""
-    withdrawals_minor: builtins.str
+    withdrawals_minor: _builtins.str
     """The part of `out_minor` that operators withdrew from the account."""
-    display_name: builtins.str
+    display_name: _builtins.str
     """The owner's current display name. It is empty if the owner has none."""
-    is_cashier: builtins.bool
+    is_cashier: _builtins.bool
     """True if the owner is a merchant who is marked as a cashier now."""
     def __init__(
         self,
         *,
-        account: builtins.str = ...,
-        merchant_name: builtins.str = ...,
-        opening_minor: builtins.str = ...,
-        in_minor: builtins.str = ...,
-        out_minor: builtins.str = ...,
-        closing_minor: builtins.str = ...,
-        has_own_ledger: builtins.bool = ...,
-        is_bank_retired: builtins.bool = ...,
-        refunds_minor: builtins.str = ...,
-        withdrawals_minor: builtins.str = ...,
-        display_name: builtins.str = ...,
-        is_cashier: builtins.bool = ...,
+        account: _builtins.str = ...,
+        merchant_name: _builtins.str = ...,
+        opening_minor: _builtins.str = ...,
+        in_minor: _builtins.str = ...,
+        out_minor: _builtins.str = ...,
+        closing_minor: _builtins.str = ...,
+        has_own_ledger: _builtins.bool = ...,
+        is_bank_retired: _builtins.bool = ...,
+        refunds_minor: _builtins.str = ...,
+        withdrawals_minor: _builtins.str = ...,
+        display_name: _builtins.str = ...,
+        is_cashier: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["account", b"account", "closing_minor", b"closing_minor", "display_name", b"display_name", "has_own_ledger", b"has_own_ledger", "in_minor", b"in_minor", "is_bank_retired", b"is_bank_retired", "is_cashier", b"is_cashier", "merchant_name", b"merchant_name", "opening_minor", b"opening_minor", "out_minor", b"out_minor", "refunds_minor", b"refunds_minor", "withdrawals_minor", b"withdrawals_minor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "closing_minor", b"closing_minor", "display_name", b"display_name", "has_own_ledger", b"has_own_ledger", "in_minor", b"in_minor", "is_bank_retired", b"is_bank_retired", "is_cashier", b"is_cashier", "merchant_name", b"merchant_name", "opening_minor", b"opening_minor", "out_minor", b"out_minor", "refunds_minor", b"refunds_minor", "withdrawals_minor", b"withdrawals_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WindowAccount: typing_extensions.TypeAlias = WindowAccount
+Global___WindowAccount: _TypeAlias = WindowAccount  # noqa: Y015
 
-@typing.final
-class CloseWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class CloseWindowRequest(_message.Message):
     """The request message of `CloseWindow`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the window to close. It is required so that a retry cannot close the next window by accident."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
@@ -571,24 +616,28 @@ class CloseWindowRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        actor: builtins.str = ...,
+        number: _builtins.int = ...,
+        actor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "number", b"number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CloseWindowRequest: typing_extensions.TypeAlias = CloseWindowRequest
+Global___CloseWindowRequest: _TypeAlias = CloseWindowRequest  # noqa: Y015
 
-@typing.final
-class CloseWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class CloseWindowResponse(_message.Message):
     """The response message of `CloseWindow`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    WINDOW_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if the window was already closed, so this call changed nothing."""
-    @property
+    @_builtins.property
     def window(self) -> Global___Window:
         """The closed window, including its `banks` and `debts`."""
 
@@ -596,29 +645,32 @@ class CloseWindowResponse(google.protobuf.message.Message):
         self,
         *,
         window: Global___Window | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["replayed", b"replayed", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replayed", b"replayed", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CloseWindowResponse: typing_extensions.TypeAlias = CloseWindowResponse
+Global___CloseWindowResponse: _TypeAlias = CloseWindowResponse  # noqa: Y015
 
-@typing.final
-class SettleWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class SettleWindowRequest(_message.Message):
     """The request message of `SettleWindow`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the window to settle. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reference: builtins.str
+    reference: _builtins.str
     """A reference to the transfers with which the banks paid the debts outside the cluster: up to 140 characters on
     one line. Required.
     """
@@ -626,31 +678,35 @@ class SettleWindowRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        actor: builtins.str = ...,
-        reference: builtins.str = ...,
+        number: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        reference: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "number", b"number", "reference", b"reference"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "number", b"number", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SettleWindowRequest: typing_extensions.TypeAlias = SettleWindowRequest
+Global___SettleWindowRequest: _TypeAlias = SettleWindowRequest  # noqa: Y015
 
-@typing.final
-class SettleWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class SettleWindowResponse(_message.Message):
     """The response message of `SettleWindow`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    REMAINING_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    WINDOW_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if the window was already settled, so this call changed nothing."""
-    @property
+    @_builtins.property
     def window(self) -> Global___Window:
         """The window after the call, including its `banks` and `debts`."""
 
-    @property
-    def remaining(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Debt]:
+    @_builtins.property
+    def remaining(self) -> _containers.RepeatedCompositeFieldContainer[Global___Debt]:
         """The debts that could not be cleared yet. If there are any, the window stays closed instead of becoming
         settled, and you must repeat the request.
         """
@@ -659,64 +715,71 @@ class SettleWindowResponse(google.protobuf.message.Message):
         self,
         *,
         window: Global___Window | None = ...,
-        replayed: builtins.bool = ...,
-        remaining: collections.abc.Iterable[Global___Debt] | None = ...,
+        replayed: _builtins.bool = ...,
+        remaining: _abc.Iterable[Global___Debt] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["remaining", b"remaining", "replayed", b"replayed", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["remaining", b"remaining", "replayed", b"replayed", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SettleWindowResponse: typing_extensions.TypeAlias = SettleWindowResponse
+Global___SettleWindowResponse: _TypeAlias = SettleWindowResponse  # noqa: Y015
 
-@typing.final
-class SettleDebtRequest(google.protobuf.message.Message):
+@_typing.final
+class SettleDebtRequest(_message.Message):
     """The request message of `SettleDebt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    ACTOR_FIELD_NUMBER: builtins.int
-    REFERENCE_FIELD_NUMBER: builtins.int
-    DEBTOR_FIELD_NUMBER: builtins.int
-    CREDITOR_FIELD_NUMBER: builtins.int
-    number: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REFERENCE_FIELD_NUMBER: _builtins.int
+    DEBTOR_FIELD_NUMBER: _builtins.int
+    CREDITOR_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
     """The number of the window in which the debt arose. Required."""
-    actor: builtins.str
+    actor: _builtins.str
     """The user name of the person who makes this change. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
     """
-    reference: builtins.str
+    reference: _builtins.str
     """A reference to the transfer that paid the debt outside the cluster: up to 140 characters on one line. Both
     banks can read it. Required.
     """
-    debtor: builtins.str
+    debtor: _builtins.str
     """The name of the bank that has paid. Required."""
-    creditor: builtins.str
+    creditor: _builtins.str
     """The name of the bank that was paid. Required."""
     def _unary_response(self) -> SettleDebtResponse: ...
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        actor: builtins.str = ...,
-        reference: builtins.str = ...,
-        debtor: builtins.str = ...,
-        creditor: builtins.str = ...,
+        number: _builtins.int = ...,
+        actor: _builtins.str = ...,
+        reference: _builtins.str = ...,
+        debtor: _builtins.str = ...,
+        creditor: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["actor", b"actor", "creditor", b"creditor", "debtor", b"debtor", "number", b"number", "reference", b"reference"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "creditor", b"creditor", "debtor", b"debtor", "number", b"number", "reference", b"reference"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SettleDebtRequest: typing_extensions.TypeAlias = SettleDebtRequest
+Global___SettleDebtRequest: _TypeAlias = SettleDebtRequest  # noqa: Y015
 
-@typing.final
-class SettleDebtResponse(google.protobuf.message.Message):
+@_typing.final
+class SettleDebtResponse(_message.Message):
     """The response message of `SettleDebt`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    REPLAYED_FIELD_NUMBER: builtins.int
-    replayed: builtins.bool
+    WINDOW_FIELD_NUMBER: _builtins.int
+    REPLAYED_FIELD_NUMBER: _builtins.int
+    replayed: _builtins.bool
     """True if the debt was already settled, so this call changed nothing."""
-    @property
+    @_builtins.property
     def window(self) -> Global___Window:
         """The window after the call, including its `banks` and `debts`."""
 
@@ -724,105 +787,123 @@ class SettleDebtResponse(google.protobuf.message.Message):
         self,
         *,
         window: Global___Window | None = ...,
-        replayed: builtins.bool = ...,
+        replayed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["replayed", b"replayed", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replayed", b"replayed", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SettleDebtResponse: typing_extensions.TypeAlias = SettleDebtResponse
+Global___SettleDebtResponse: _TypeAlias = SettleDebtResponse  # noqa: Y015
 
-@typing.final
-class GetPositionsRequest(google.protobuf.message.Message):
+@_typing.final
+class GetPositionsRequest(_message.Message):
     """The request message of `GetPositions`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def _unary_response(self) -> GetPositionsResponse: ...
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPositionsRequest: typing_extensions.TypeAlias = GetPositionsRequest
+Global___GetPositionsRequest: _TypeAlias = GetPositionsRequest  # noqa: Y015
 
-@typing.final
-class GetPositionsResponse(google.protobuf.message.Message):
+@_typing.final
+class GetPositionsResponse(_message.Message):
     """The response message of `GetPositions`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class PositionsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
-        def value(self) -> interbank.v1.operator_pb2.BankPosition: ...
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _operator_pb2.BankPosition: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: interbank.v1.operator_pb2.BankPosition | None = ...,
+            key: _builtins.str = ...,
+            value: _operator_pb2.BankPosition | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    POSITIONS_FIELD_NUMBER: builtins.int
-    OPEN_DEBTS_FIELD_NUMBER: builtins.int
-    OPEN_DEBT_COUNT_FIELD_NUMBER: builtins.int
-    open_debt_count: builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    OPEN_DEBTS_FIELD_NUMBER: _builtins.int
+    OPEN_DEBT_COUNT_FIELD_NUMBER: _builtins.int
+    open_debt_count: _builtins.int
     """The number of all such debts."""
-    @property
-    def positions(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, interbank.v1.operator_pb2.BankPosition]:
+    @_builtins.property
+    def positions(self) -> _containers.MessageMap[_builtins.str, _operator_pb2.BankPosition]:
         """The position of each bank of the cluster, by the bank's name."""
 
-    @property
-    def open_debts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___UnsettledDebt]:
+    @_builtins.property
+    def open_debts(self) -> _containers.RepeatedCompositeFieldContainer[Global___UnsettledDebt]:
         """The 100 oldest debts of closed windows that have not been settled, oldest first."""
 
     def __init__(
         self,
         *,
-        positions: collections.abc.Mapping[builtins.str, interbank.v1.operator_pb2.BankPosition] | None = ...,
-        open_debts: collections.abc.Iterable[Global___UnsettledDebt] | None = ...,
-        open_debt_count: builtins.int = ...,
+        positions: _abc.Mapping[_builtins.str, _operator_pb2.BankPosition] | None = ...,
+        open_debts: _abc.Iterable[Global___UnsettledDebt] | None = ...,
+        open_debt_count: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["open_debt_count", b"open_debt_count", "open_debts", b"open_debts", "positions", b"positions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["open_debt_count", b"open_debt_count", "open_debts", b"open_debts", "positions", b"positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetPositionsResponse: typing_extensions.TypeAlias = GetPositionsResponse
+Global___GetPositionsResponse: _TypeAlias = GetPositionsResponse  # noqa: Y015
 
-@typing.final
-class UnsettledDebt(google.protobuf.message.Message):
+@_typing.final
+class UnsettledDebt(_message.Message):
     """A debt of a closed window that has not been settled."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WINDOW_FIELD_NUMBER: builtins.int
-    DEBT_FIELD_NUMBER: builtins.int
-    CLOSED_AT_FIELD_NUMBER: builtins.int
-    IS_OVERDUE_FIELD_NUMBER: builtins.int
-    window: builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    DEBT_FIELD_NUMBER: _builtins.int
+    CLOSED_AT_FIELD_NUMBER: _builtins.int
+    IS_OVERDUE_FIELD_NUMBER: _builtins.int
+    window: _builtins.int
     """The number of the window in which the debt arose."""
-    is_overdue: builtins.bool
+    is_overdue: _builtins.bool
     """True if the window was closed at least a week ago."""
-    @property
+    @_builtins.property
     def debt(self) -> Global___Debt:
         """The two banks and the amount."""
 
-    @property
-    def closed_at(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def closed_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was closed."""
 
     def __init__(
         self,
         *,
-        window: builtins.int = ...,
+        window: _builtins.int = ...,
         debt: Global___Debt | None = ...,
-        closed_at: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        is_overdue: builtins.bool = ...,
+        closed_at: _timestamp_pb2.Timestamp | None = ...,
+        is_overdue: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["closed_at", b"closed_at", "debt", b"debt"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["closed_at", b"closed_at", "debt", b"debt", "is_overdue", b"is_overdue", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "debt", b"debt"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "debt", b"debt", "is_overdue", b"is_overdue", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UnsettledDebt: typing_extensions.TypeAlias = UnsettledDebt
+Global___UnsettledDebt: _TypeAlias = UnsettledDebt  # noqa: Y015

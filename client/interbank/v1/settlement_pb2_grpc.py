@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import settlement_pb2 as interbank_dot_v1_dot_settlement__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/settlement_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/settlement_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class SettlementServiceStub(object):
+class SettlementServiceStub:
     """Lets operators view, close and settle settlement windows. The gateway serves it.
     """
 
@@ -72,7 +72,7 @@ class SettlementServiceStub(object):
                 _registered_method=True)
 
 
-class SettlementServiceServicer(object):
+class SettlementServiceServicer:
     """Lets operators view, close and settle settlement windows. The gateway serves it.
     """
 
@@ -205,7 +205,7 @@ def add_SettlementServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class SettlementService(object):
+class SettlementService:
     """Lets operators view, close and settle settlement windows. The gateway serves it.
     """
 

@@ -11,219 +11,46 @@ all its debts are confirmed.
 Totals in this API are decimal strings in minor units (paise for INR), because they can exceed 64 bits.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.settlement_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import settlement_pb2 as _settlement_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_SettlementServiceListWindowsType = typing_extensions.TypeVar(
-    '_SettlementServiceListWindowsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowsRequest,
-        interbank.v1.settlement_pb2.ListWindowsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowsRequest,
-        interbank.v1.settlement_pb2.ListWindowsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowsRequest,
-        interbank.v1.settlement_pb2.ListWindowsResponse,
-    ],
-)
 
-_SettlementServiceGetWindowType = typing_extensions.TypeVar(
-    '_SettlementServiceGetWindowType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetWindowRequest,
-        interbank.v1.settlement_pb2.GetWindowResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetWindowRequest,
-        interbank.v1.settlement_pb2.GetWindowResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetWindowRequest,
-        interbank.v1.settlement_pb2.GetWindowResponse,
-    ],
-)
-
-_SettlementServiceListWindowAccountsType = typing_extensions.TypeVar(
-    '_SettlementServiceListWindowAccountsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
-        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
-        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
-        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
-    ],
-)
-
-_SettlementServiceCloseWindowType = typing_extensions.TypeVar(
-    '_SettlementServiceCloseWindowType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.CloseWindowRequest,
-        interbank.v1.settlement_pb2.CloseWindowResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.CloseWindowRequest,
-        interbank.v1.settlement_pb2.CloseWindowResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.CloseWindowRequest,
-        interbank.v1.settlement_pb2.CloseWindowResponse,
-    ],
-)
-
-_SettlementServiceSettleWindowType = typing_extensions.TypeVar(
-    '_SettlementServiceSettleWindowType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleWindowRequest,
-        interbank.v1.settlement_pb2.SettleWindowResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleWindowRequest,
-        interbank.v1.settlement_pb2.SettleWindowResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleWindowRequest,
-        interbank.v1.settlement_pb2.SettleWindowResponse,
-    ],
-)
-
-_SettlementServiceSettleDebtType = typing_extensions.TypeVar(
-    '_SettlementServiceSettleDebtType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleDebtRequest,
-        interbank.v1.settlement_pb2.SettleDebtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleDebtRequest,
-        interbank.v1.settlement_pb2.SettleDebtResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleDebtRequest,
-        interbank.v1.settlement_pb2.SettleDebtResponse,
-    ],
-)
-
-_SettlementServiceGetPositionsType = typing_extensions.TypeVar(
-    '_SettlementServiceGetPositionsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetPositionsRequest,
-        interbank.v1.settlement_pb2.GetPositionsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetPositionsRequest,
-        interbank.v1.settlement_pb2.GetPositionsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetPositionsRequest,
-        interbank.v1.settlement_pb2.GetPositionsResponse,
-    ],
-)
-
-class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _SettlementServiceGetWindowType, _SettlementServiceListWindowAccountsType, _SettlementServiceCloseWindowType, _SettlementServiceSettleWindowType, _SettlementServiceSettleDebtType, _SettlementServiceGetPositionsType]):
+class SettlementServiceStub:
     """Lets operators view, close and settle settlement windows. The gateway serves it."""
 
-    @typing.overload
-    def __init__(self: SettlementServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.ListWindowsRequest,
-            interbank.v1.settlement_pb2.ListWindowsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.GetWindowRequest,
-            interbank.v1.settlement_pb2.GetWindowResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.ListWindowAccountsRequest,
-            interbank.v1.settlement_pb2.ListWindowAccountsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.CloseWindowRequest,
-            interbank.v1.settlement_pb2.CloseWindowResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.SettleWindowRequest,
-            interbank.v1.settlement_pb2.SettleWindowResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.SettleDebtRequest,
-            interbank.v1.settlement_pb2.SettleDebtResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.GetPositionsRequest,
-            interbank.v1.settlement_pb2.GetPositionsResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: SettlementServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.ListWindowsRequest,
-            interbank.v1.settlement_pb2.ListWindowsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.GetWindowRequest,
-            interbank.v1.settlement_pb2.GetWindowResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.ListWindowAccountsRequest,
-            interbank.v1.settlement_pb2.ListWindowAccountsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.CloseWindowRequest,
-            interbank.v1.settlement_pb2.CloseWindowResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.SettleWindowRequest,
-            interbank.v1.settlement_pb2.SettleWindowResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.SettleDebtRequest,
-            interbank.v1.settlement_pb2.SettleDebtResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.settlement_pb2.GetPositionsRequest,
-            interbank.v1.settlement_pb2.GetPositionsResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    ListWindows: _SettlementServiceListWindowsType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> SettlementServiceAsyncStub: ...
+    ListWindows: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.ListWindowsRequest, _settlement_pb2.ListWindowsResponse]
     """Returns a page of settlement windows, newest first. The `banks` and `debts` of each window are omitted; use
     `GetWindow` to read them.
     """
-
-    GetWindow: _SettlementServiceGetWindowType
+    GetWindow: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.GetWindowRequest, _settlement_pb2.GetWindowResponse]
     """Returns a settlement window with its report, which consists of each bank's position and the debts between the
     banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
     exist yet.
     """
-
-    ListWindowAccounts: _SettlementServiceListWindowAccountsType
+    ListWindowAccounts: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.ListWindowAccountsRequest, _settlement_pb2.ListWindowAccountsResponse]
     """Returns a page of the accounts that existed at the end of a settlement window, each with its balances and the
     money that it received and paid in that window. All pages of the open window describe the moment at which the
     first page was requested. A page that contains a very busy account can take minutes.
@@ -233,8 +60,7 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
     - `NOT_FOUND`: the window does not exist yet.
     - `UNAVAILABLE`: a bank is unavailable, and the gateway has no record of opening one of its accounts.
     """
-
-    CloseWindow: _SettlementServiceCloseWindowType
+    CloseWindow: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.CloseWindowRequest, _settlement_pb2.CloseWindowResponse]
     """Closes the open settlement window after the most recent decision, and opens the next window. It works even if
     the banks are unavailable. Closing a window that is already closed changes nothing.
 
@@ -243,8 +69,7 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
     - `NOT_FOUND`: the window does not exist yet.
     - `UNAVAILABLE`: the gateway's database may be stale, or its clock is not trusted.
     """
-
-    SettleWindow: _SettlementServiceSettleWindowType
+    SettleWindow: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.SettleWindowRequest, _settlement_pb2.SettleWindowResponse]
     """Confirms that the banks have paid a window's debts outside the cluster, and clears each debt in the ledgers of
     both banks. Each pair of banks settles its debts in the order of the windows. A debt is returned in
     `remaining` if one of its banks is unavailable, or if the same two banks have an unsettled debt in an earlier
@@ -256,8 +81,7 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
     - `FAILED_PRECONDITION`: the window is still open, or the change is waiting for a second operator (see
       `ProposalService`).
     """
-
-    SettleDebt: _SettlementServiceSettleDebtType
+    SettleDebt: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.SettleDebtRequest, _settlement_pb2.SettleDebtResponse]
     """Confirms that one debt of a closed window has been paid outside the cluster, and clears it in the ledgers of
     both banks. If the debt is already settled, the call changes nothing, and the debt keeps its first reference.
 
@@ -268,73 +92,102 @@ class SettlementServiceStub(typing.Generic[_SettlementServiceListWindowsType, _S
       an unsettled debt in an earlier window, or the change is waiting for a second operator.
     - `UNAVAILABLE`: one of the two banks is unavailable. Repeat the request.
     """
-
-    GetPositions: _SettlementServiceGetPositionsType
+    GetPositions: _grpc.UnaryUnaryMultiCallable[_settlement_pb2.GetPositionsRequest, _settlement_pb2.GetPositionsResponse]
     """Returns each bank's position and the use of its cap, and the debts that are still open. It works even if the
     banks are unavailable.
     """
 
-SettlementServiceAsyncStub: typing_extensions.TypeAlias = SettlementServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowsRequest,
-        interbank.v1.settlement_pb2.ListWindowsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetWindowRequest,
-        interbank.v1.settlement_pb2.GetWindowResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.ListWindowAccountsRequest,
-        interbank.v1.settlement_pb2.ListWindowAccountsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.CloseWindowRequest,
-        interbank.v1.settlement_pb2.CloseWindowResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleWindowRequest,
-        interbank.v1.settlement_pb2.SettleWindowResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.SettleDebtRequest,
-        interbank.v1.settlement_pb2.SettleDebtResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.settlement_pb2.GetPositionsRequest,
-        interbank.v1.settlement_pb2.GetPositionsResponse,
-    ],
-]
-
-class SettlementServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class SettlementServiceAsyncStub(SettlementServiceStub):
     """Lets operators view, close and settle settlement windows. The gateway serves it."""
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ListWindows: _aio.UnaryUnaryMultiCallable[_settlement_pb2.ListWindowsRequest, _settlement_pb2.ListWindowsResponse]  # type: ignore[assignment]
+    """Returns a page of settlement windows, newest first. The `banks` and `debts` of each window are omitted; use
+    `GetWindow` to read them.
+    """
+    GetWindow: _aio.UnaryUnaryMultiCallable[_settlement_pb2.GetWindowRequest, _settlement_pb2.GetWindowResponse]  # type: ignore[assignment]
+    """Returns a settlement window with its report, which consists of each bank's position and the debts between the
+    banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
+    exist yet.
+    """
+    ListWindowAccounts: _aio.UnaryUnaryMultiCallable[_settlement_pb2.ListWindowAccountsRequest, _settlement_pb2.ListWindowAccountsResponse]  # type: ignore[assignment]
+    """Returns a page of the accounts that existed at the end of a settlement window, each with its balances and the
+    money that it received and paid in that window. All pages of the open window describe the moment at which the
+    first page was requested. A page that contains a very busy account can take minutes.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet.
+    - `UNAVAILABLE`: a bank is unavailable, and the gateway has no record of opening one of its accounts.
+    """
+    CloseWindow: _aio.UnaryUnaryMultiCallable[_settlement_pb2.CloseWindowRequest, _settlement_pb2.CloseWindowResponse]  # type: ignore[assignment]
+    """Closes the open settlement window after the most recent decision, and opens the next window. It works even if
+    the banks are unavailable. Closing a window that is already closed changes nothing.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet.
+    - `UNAVAILABLE`: the gateway's database may be stale, or its clock is not trusted.
+    """
+    SettleWindow: _aio.UnaryUnaryMultiCallable[_settlement_pb2.SettleWindowRequest, _settlement_pb2.SettleWindowResponse]  # type: ignore[assignment]
+    """Confirms that the banks have paid a window's debts outside the cluster, and clears each debt in the ledgers of
+    both banks. Each pair of banks settles its debts in the order of the windows. A debt is returned in
+    `remaining` if one of its banks is unavailable, or if the same two banks have an unsettled debt in an earlier
+    window. The other debts are still cleared.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet.
+    - `FAILED_PRECONDITION`: the window is still open, or the change is waiting for a second operator (see
+      `ProposalService`).
+    """
+    SettleDebt: _aio.UnaryUnaryMultiCallable[_settlement_pb2.SettleDebtRequest, _settlement_pb2.SettleDebtResponse]  # type: ignore[assignment]
+    """Confirms that one debt of a closed window has been paid outside the cluster, and clears it in the ledgers of
+    both banks. If the debt is already settled, the call changes nothing, and the debt keeps its first reference.
+
+    Errors:
+
+    - `NOT_FOUND`: the window does not exist yet, or it contains no debt between these banks.
+    - `FAILED_PRECONDITION`: the window is still open, the debt has the opposite direction, the same two banks have
+      an unsettled debt in an earlier window, or the change is waiting for a second operator.
+    - `UNAVAILABLE`: one of the two banks is unavailable. Repeat the request.
+    """
+    GetPositions: _aio.UnaryUnaryMultiCallable[_settlement_pb2.GetPositionsRequest, _settlement_pb2.GetPositionsResponse]  # type: ignore[assignment]
+    """Returns each bank's position and the use of its cap, and the debts that are still open. It works even if the
+    banks are unavailable.
+    """
+
+class SettlementServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Lets operators view, close and settle settlement windows. The gateway serves it."""
+
+    @_abc_1.abstractmethod
     def ListWindows(
         self,
-        request: interbank.v1.settlement_pb2.ListWindowsRequest,
+        request: _settlement_pb2.ListWindowsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.ListWindowsResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.ListWindowsResponse]]:
+    ) -> _typing.Union[_settlement_pb2.ListWindowsResponse, _abc.Awaitable[_settlement_pb2.ListWindowsResponse]]:
         """Returns a page of settlement windows, newest first. The `banks` and `debts` of each window are omitted; use
         `GetWindow` to read them.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetWindow(
         self,
-        request: interbank.v1.settlement_pb2.GetWindowRequest,
+        request: _settlement_pb2.GetWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.GetWindowResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.GetWindowResponse]]:
+    ) -> _typing.Union[_settlement_pb2.GetWindowResponse, _abc.Awaitable[_settlement_pb2.GetWindowResponse]]:
         """Returns a settlement window with its report, which consists of each bank's position and the debts between the
         banks. The report of a closed window never changes. The call fails with `NOT_FOUND` if the window does not
         exist yet.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListWindowAccounts(
         self,
-        request: interbank.v1.settlement_pb2.ListWindowAccountsRequest,
+        request: _settlement_pb2.ListWindowAccountsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.ListWindowAccountsResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.ListWindowAccountsResponse]]:
+    ) -> _typing.Union[_settlement_pb2.ListWindowAccountsResponse, _abc.Awaitable[_settlement_pb2.ListWindowAccountsResponse]]:
         """Returns a page of the accounts that existed at the end of a settlement window, each with its balances and the
         money that it received and paid in that window. All pages of the open window describe the moment at which the
         first page was requested. A page that contains a very busy account can take minutes.
@@ -345,12 +198,12 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: a bank is unavailable, and the gateway has no record of opening one of its accounts.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CloseWindow(
         self,
-        request: interbank.v1.settlement_pb2.CloseWindowRequest,
+        request: _settlement_pb2.CloseWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.CloseWindowResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.CloseWindowResponse]]:
+    ) -> _typing.Union[_settlement_pb2.CloseWindowResponse, _abc.Awaitable[_settlement_pb2.CloseWindowResponse]]:
         """Closes the open settlement window after the most recent decision, and opens the next window. It works even if
         the banks are unavailable. Closing a window that is already closed changes nothing.
 
@@ -360,12 +213,12 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: the gateway's database may be stale, or its clock is not trusted.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SettleWindow(
         self,
-        request: interbank.v1.settlement_pb2.SettleWindowRequest,
+        request: _settlement_pb2.SettleWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.SettleWindowResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.SettleWindowResponse]]:
+    ) -> _typing.Union[_settlement_pb2.SettleWindowResponse, _abc.Awaitable[_settlement_pb2.SettleWindowResponse]]:
         """Confirms that the banks have paid a window's debts outside the cluster, and clears each debt in the ledgers of
         both banks. Each pair of banks settles its debts in the order of the windows. A debt is returned in
         `remaining` if one of its banks is unavailable, or if the same two banks have an unsettled debt in an earlier
@@ -378,12 +231,12 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
           `ProposalService`).
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SettleDebt(
         self,
-        request: interbank.v1.settlement_pb2.SettleDebtRequest,
+        request: _settlement_pb2.SettleDebtRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.SettleDebtResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.SettleDebtResponse]]:
+    ) -> _typing.Union[_settlement_pb2.SettleDebtResponse, _abc.Awaitable[_settlement_pb2.SettleDebtResponse]]:
         """Confirms that one debt of a closed window has been paid outside the cluster, and clears it in the ledgers of
         both banks. If the debt is already settled, the call changes nothing, and the debt keeps its first reference.
 
@@ -395,14 +248,14 @@ class SettlementServiceServicer(metaclass=abc.ABCMeta):
         - `UNAVAILABLE`: one of the two banks is unavailable. Repeat the request.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetPositions(
         self,
-        request: interbank.v1.settlement_pb2.GetPositionsRequest,
+        request: _settlement_pb2.GetPositionsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.settlement_pb2.GetPositionsResponse, collections.abc.Awaitable[interbank.v1.settlement_pb2.GetPositionsResponse]]:
+    ) -> _typing.Union[_settlement_pb2.GetPositionsResponse, _abc.Awaitable[_settlement_pb2.GetPositionsResponse]]:
         """Returns each bank's position and the use of its cap, and the debts that are still open. It works even if the
         banks are unavailable.
         """
 
-def add_SettlementServiceServicer_to_server(servicer: SettlementServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_SettlementServiceServicer_to_server(servicer: SettlementServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -7,213 +7,233 @@ The gateway stores the endpoints, and the HTTP API sends their events. Each endp
 the credentials that were used to set it up. If any of them stops being valid, the endpoint is suspended.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class Endpoint(google.protobuf.message.Message):
+@_typing.final
+class Endpoint(_message.Message):
     """A URL to which a user's events are sent."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    USER_FIELD_NUMBER: builtins.int
-    URL_FIELD_NUMBER: builtins.int
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    EVENT_TYPES_FIELD_NUMBER: builtins.int
-    CREATED_AT_FIELD_NUMBER: builtins.int
-    DISABLED_REASON_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    PREVIOUS_SECRET_FIELD_NUMBER: builtins.int
-    PREVIOUS_SECRET_EXPIRES_AT_FIELD_NUMBER: builtins.int
-    REPLAY_ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    URL_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    EVENT_TYPES_FIELD_NUMBER: _builtins.int
+    CREATED_AT_FIELD_NUMBER: _builtins.int
+    DISABLED_REASON_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SECRET_FIELD_NUMBER: _builtins.int
+    PREVIOUS_SECRET_EXPIRES_AT_FIELD_NUMBER: _builtins.int
+    REPLAY_ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """The ID of the endpoint."""
-    user: builtins.str
+    user: _builtins.str
     """The name of the user who owns the endpoint."""
-    url: builtins.str
+    url: _builtins.str
     """The URL to which events are sent."""
-    description: builtins.str
+    description: _builtins.str
     """The user's note about the endpoint."""
-    created_at: builtins.float
+    created_at: _builtins.float
     """The time of the endpoint's creation, as Unix time in seconds."""
-    disabled_reason: builtins.str
+    disabled_reason: _builtins.str
     """The reason why the endpoint is disabled, or an empty string while it is enabled."""
-    secret: builtins.str
+    secret: _builtins.str
     """The signing secret."""
-    previous_secret: builtins.str
+    previous_secret: _builtins.str
     """The signing secret that the last rotation replaced."""
-    previous_secret_expires_at: builtins.float
+    previous_secret_expires_at: _builtins.float
     """The time until which `previous_secret` also signs, as Unix time in seconds."""
-    replay_id: builtins.str
+    replay_id: _builtins.str
     """A value that changes with each replay."""
-    @property
-    def event_types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def event_types(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The types of event to send. If the list is empty, all types are sent."""
 
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        user: builtins.str = ...,
-        url: builtins.str = ...,
-        description: builtins.str = ...,
-        event_types: collections.abc.Iterable[builtins.str] | None = ...,
-        created_at: builtins.float = ...,
-        disabled_reason: builtins.str = ...,
-        secret: builtins.str = ...,
-        previous_secret: builtins.str = ...,
-        previous_secret_expires_at: builtins.float = ...,
-        replay_id: builtins.str = ...,
+        id: _builtins.str = ...,
+        user: _builtins.str = ...,
+        url: _builtins.str = ...,
+        description: _builtins.str = ...,
+        event_types: _abc.Iterable[_builtins.str] | None = ...,
+        created_at: _builtins.float = ...,
+        disabled_reason: _builtins.str = ...,
+        secret: _builtins.str = ...,
+        previous_secret: _builtins.str = ...,
+        previous_secret_expires_at: _builtins.float = ...,
+        replay_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["created_at", b"created_at", "description", b"description", "disabled_reason", b"disabled_reason", "event_types", b"event_types", "id", b"id", "previous_secret", b"previous_secret", "previous_secret_expires_at", b"previous_secret_expires_at", "replay_id", b"replay_id", "secret", b"secret", "url", b"url", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "description", b"description", "disabled_reason", b"disabled_reason", "event_types", b"event_types", "id", b"id", "previous_secret", b"previous_secret", "previous_secret_expires_at", b"previous_secret_expires_at", "replay_id", b"replay_id", "secret", b"secret", "url", b"url", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Endpoint: typing_extensions.TypeAlias = Endpoint
+Global___Endpoint: _TypeAlias = Endpoint  # noqa: Y015
 
-@typing.final
-class EndpointPosition(google.protobuf.message.Message):
+@_typing.final
+class EndpointPosition(_message.Message):
     """A position that the HTTP API has reached in the events of an endpoint."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CURSOR_FIELD_NUMBER: builtins.int
-    REPLAY_ID_FIELD_NUMBER: builtins.int
-    cursor: builtins.str
+    CURSOR_FIELD_NUMBER: _builtins.int
+    REPLAY_ID_FIELD_NUMBER: _builtins.int
+    cursor: _builtins.str
     """An event cursor."""
-    replay_id: builtins.str
+    replay_id: _builtins.str
     """The endpoint's `replay_id` at that time. The position is ignored after another replay."""
     def __init__(
         self,
         *,
-        cursor: builtins.str = ...,
-        replay_id: builtins.str = ...,
+        cursor: _builtins.str = ...,
+        replay_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "replay_id", b"replay_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "replay_id", b"replay_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EndpointPosition: typing_extensions.TypeAlias = EndpointPosition
+Global___EndpointPosition: _TypeAlias = EndpointPosition  # noqa: Y015
 
-@typing.final
-class Truncation(google.protobuf.message.Message):
+@_typing.final
+class Truncation(_message.Message):
     """A recovery that may have lost outcomes. Each endpoint that existed at the time receives one event about it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EVENT_ID_FIELD_NUMBER: builtins.int
-    RECOVERED_AT_US_FIELD_NUMBER: builtins.int
-    ENDS_AT_US_FIELD_NUMBER: builtins.int
-    event_id: builtins.str
+    EVENT_ID_FIELD_NUMBER: _builtins.int
+    RECOVERED_AT_US_FIELD_NUMBER: _builtins.int
+    ENDS_AT_US_FIELD_NUMBER: _builtins.int
+    event_id: _builtins.str
     """The ID of the event."""
-    recovered_at_us: builtins.int
+    recovered_at_us: _builtins.int
     """The time of the recovery, as Unix time in microseconds."""
-    ends_at_us: builtins.int
+    ends_at_us: _builtins.int
     """The time up to which the recovered history is complete, as Unix time in microseconds."""
     def __init__(
         self,
         *,
-        event_id: builtins.str = ...,
-        recovered_at_us: builtins.int = ...,
-        ends_at_us: builtins.int = ...,
+        event_id: _builtins.str = ...,
+        recovered_at_us: _builtins.int = ...,
+        ends_at_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ends_at_us", b"ends_at_us", "event_id", b"event_id", "recovered_at_us", b"recovered_at_us"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ends_at_us", b"ends_at_us", "event_id", b"event_id", "recovered_at_us", b"recovered_at_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Truncation: typing_extensions.TypeAlias = Truncation
+Global___Truncation: _TypeAlias = Truncation  # noqa: Y015
 
-@typing.final
-class Grant(google.protobuf.message.Message):
+@_typing.final
+class Grant(_message.Message):
     """A record of the credentials that were used to set up a webhook endpoint. The grant becomes invalid as soon as
     any of those credentials does. A grant is not itself a credential, and does not authorize any call.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class ClientsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class ClientsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CREDENTIAL_DIGEST_FIELD_NUMBER: builtins.int
-    CLIENTS_FIELD_NUMBER: builtins.int
-    API_KEYS_FIELD_NUMBER: builtins.int
-    SECURED_AT_US_FIELD_NUMBER: builtins.int
-    GRANTED_AT_US_FIELD_NUMBER: builtins.int
-    credential_digest: builtins.str
+    CREDENTIAL_DIGEST_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    API_KEYS_FIELD_NUMBER: _builtins.int
+    SECURED_AT_US_FIELD_NUMBER: _builtins.int
+    GRANTED_AT_US_FIELD_NUMBER: _builtins.int
+    credential_digest: _builtins.str
     """A digest of the user's credentials. It changes whenever the user's role, password or status changes, and never
     returns to an earlier value.
     """
-    secured_at_us: builtins.int
+    secured_at_us: _builtins.int
     """The last time before the endpoint's creation at which an operator secured the user with
     `AdminService.SecureUser`, as Unix time in microseconds. It is 0 if that had never happened. If the user is
     secured again, the endpoint can no longer be enabled: the attempt fails with `FAILED_PRECONDITION`.
     """
-    granted_at_us: builtins.int
+    granted_at_us: _builtins.int
     """When the endpoint was last created, enabled, or given another URL, secret or list of event types, as Unix time
     in microseconds. Going back to an earlier time deletes the endpoint. It is 0 if the time was not recorded.
     """
-    @property
-    def clients(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def clients(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Maps the name of each client that has changed the endpoint to the start of validity of the oldest certificate
         that it used, as Unix time in seconds. Revoking that certificate invalidates the grant.
         """
 
-    @property
-    def api_keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def api_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of the API keys that have changed the endpoint."""
 
     def __init__(
         self,
         *,
-        credential_digest: builtins.str = ...,
-        clients: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        api_keys: collections.abc.Iterable[builtins.str] | None = ...,
-        secured_at_us: builtins.int = ...,
-        granted_at_us: builtins.int = ...,
+        credential_digest: _builtins.str = ...,
+        clients: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        api_keys: _abc.Iterable[_builtins.str] | None = ...,
+        secured_at_us: _builtins.int = ...,
+        granted_at_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "granted_at_us", b"granted_at_us", "secured_at_us", b"secured_at_us"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["api_keys", b"api_keys", "clients", b"clients", "credential_digest", b"credential_digest", "granted_at_us", b"granted_at_us", "secured_at_us", b"secured_at_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Grant: typing_extensions.TypeAlias = Grant
+Global___Grant: _TypeAlias = Grant  # noqa: Y015
 
-@typing.final
-class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeEndpointChangeRequest(_message.Message):
     """The request message of `AuthorizeEndpointChange`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENDPOINT_ID_FIELD_NUMBER: builtins.int
-    CHANGE_FIELD_NUMBER: builtins.int
-    VALUES_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    endpoint_id: builtins.str
+    ENDPOINT_ID_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    endpoint_id: _builtins.str
     """The ID of the webhook endpoint that is being changed."""
-    change: builtins.str
+    change: _builtins.str
     """The change: `create`, `delete`, `rotate_secret`, `replay`, or any of `url`, `description`, `event_types`,
     `enable` and `disable`, separated by spaces.
     """
-    cursor: builtins.str
+    cursor: _builtins.str
     """For `create` and `replay`, the event cursor after which events are sent."""
-    @property
+    @_builtins.property
     def values(self) -> Global___Endpoint:
         """The new URL, description, event types or secret, as far as `change` needs them."""
 
@@ -221,24 +241,27 @@ class AuthorizeEndpointChangeRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        endpoint_id: builtins.str = ...,
-        change: builtins.str = ...,
+        endpoint_id: _builtins.str = ...,
+        change: _builtins.str = ...,
         values: Global___Endpoint | None = ...,
-        cursor: builtins.str = ...,
+        cursor: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["values", b"values"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "cursor", b"cursor", "endpoint_id", b"endpoint_id", "values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "cursor", b"cursor", "endpoint_id", b"endpoint_id", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeEndpointChangeRequest: typing_extensions.TypeAlias = AuthorizeEndpointChangeRequest
+Global___AuthorizeEndpointChangeRequest: _TypeAlias = AuthorizeEndpointChangeRequest  # noqa: Y015
 
-@typing.final
-class AuthorizeEndpointChangeResponse(google.protobuf.message.Message):
+@_typing.final
+class AuthorizeEndpointChangeResponse(_message.Message):
     """The response message of `AuthorizeEndpointChange`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENDPOINT_FIELD_NUMBER: builtins.int
-    @property
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def endpoint(self) -> Global___Endpoint:
         """The endpoint after the change, without its signing secrets."""
 
@@ -247,22 +270,25 @@ class AuthorizeEndpointChangeResponse(google.protobuf.message.Message):
         *,
         endpoint: Global___Endpoint | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AuthorizeEndpointChangeResponse: typing_extensions.TypeAlias = AuthorizeEndpointChangeResponse
+Global___AuthorizeEndpointChangeResponse: _TypeAlias = AuthorizeEndpointChangeResponse  # noqa: Y015
 
-@typing.final
-class ConfirmEndpointChangeRequest(google.protobuf.message.Message):
+@_typing.final
+class ConfirmEndpointChangeRequest(_message.Message):
     """The request message of `ConfirmEndpointChange`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHANGE_FIELD_NUMBER: builtins.int
-    PASSWORD_FIELD_NUMBER: builtins.int
-    change: builtins.str
+    CHANGE_FIELD_NUMBER: _builtins.int
+    PASSWORD_FIELD_NUMBER: _builtins.int
+    change: _builtins.str
     """Any text that identifies the change. If the user has a passkey, its signature covers this text."""
-    password: builtins.str
+    password: _builtins.str
     """The caller's password. Leave it empty for a user who has a passkey or logs in through an OpenID Connect
     provider.
     """
@@ -270,41 +296,50 @@ class ConfirmEndpointChangeRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        change: builtins.str = ...,
-        password: builtins.str = ...,
+        change: _builtins.str = ...,
+        password: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "password", b"password"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "password", b"password"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmEndpointChangeRequest: typing_extensions.TypeAlias = ConfirmEndpointChangeRequest
+Global___ConfirmEndpointChangeRequest: _TypeAlias = ConfirmEndpointChangeRequest  # noqa: Y015
 
-@typing.final
-class ConfirmEndpointChangeResponse(google.protobuf.message.Message):
+@_typing.final
+class ConfirmEndpointChangeResponse(_message.Message):
     """The response message of `ConfirmEndpointChange`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ConfirmEndpointChangeResponse: typing_extensions.TypeAlias = ConfirmEndpointChangeResponse
+Global___ConfirmEndpointChangeResponse: _TypeAlias = ConfirmEndpointChangeResponse  # noqa: Y015
 
-@typing.final
-class CheckEndpointRequest(google.protobuf.message.Message):
+@_typing.final
+class CheckEndpointRequest(_message.Message):
     """The request message of `CheckEndpoint`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENDPOINT_ID_FIELD_NUMBER: builtins.int
-    CURSORS_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    endpoint_id: builtins.str
+    ENDPOINT_ID_FIELD_NUMBER: _builtins.int
+    CURSORS_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    endpoint_id: _builtins.str
     """The ID of the webhook endpoint."""
-    @property
-    def cursors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def cursors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The cursors of the events that are about to be sent, up to 100."""
 
-    @property
+    @_builtins.property
     def position(self) -> Global___EndpointPosition:
         """The position up to which events have been enqueued. Set it to obtain `resume_after`."""
 
@@ -312,211 +347,250 @@ class CheckEndpointRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        endpoint_id: builtins.str = ...,
-        cursors: collections.abc.Iterable[builtins.str] | None = ...,
+        endpoint_id: _builtins.str = ...,
+        cursors: _abc.Iterable[_builtins.str] | None = ...,
         position: Global___EndpointPosition | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["position", b"position"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cursors", b"cursors", "endpoint_id", b"endpoint_id", "position", b"position"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursors", b"cursors", "endpoint_id", b"endpoint_id", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckEndpointRequest: typing_extensions.TypeAlias = CheckEndpointRequest
+Global___CheckEndpointRequest: _TypeAlias = CheckEndpointRequest  # noqa: Y015
 
-@typing.final
-class CheckEndpointResponse(google.protobuf.message.Message):
+@_typing.final
+class CheckEndpointResponse(_message.Message):
     """The response message of `CheckEndpoint`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENDPOINT_FIELD_NUMBER: builtins.int
-    LOST_CURSORS_FIELD_NUMBER: builtins.int
-    RESUME_AFTER_FIELD_NUMBER: builtins.int
-    TRUNCATIONS_FIELD_NUMBER: builtins.int
-    resume_after: builtins.str
+    ENDPOINT_FIELD_NUMBER: _builtins.int
+    LOST_CURSORS_FIELD_NUMBER: _builtins.int
+    RESUME_AFTER_FIELD_NUMBER: _builtins.int
+    TRUNCATIONS_FIELD_NUMBER: _builtins.int
+    resume_after: _builtins.str
     """The cursor after which to read the feed. It is that of `position`, unless that position is invalid or lies
     before the endpoint's checkpoint.
     """
-    @property
+    @_builtins.property
     def endpoint(self) -> Global___Endpoint:
         """The endpoint. This field is not set if the endpoint does not exist."""
 
-    @property
-    def lost_cursors(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def lost_cursors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Those of `cursors` whose events a recovery has dropped. These events must not be sent."""
 
-    @property
-    def truncations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Truncation]:
+    @_builtins.property
+    def truncations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Truncation]:
         """The truncations that have yet to be reported to the endpoint, oldest first. Set `position` to obtain them."""
 
     def __init__(
         self,
         *,
         endpoint: Global___Endpoint | None = ...,
-        lost_cursors: collections.abc.Iterable[builtins.str] | None = ...,
-        resume_after: builtins.str = ...,
-        truncations: collections.abc.Iterable[Global___Truncation] | None = ...,
+        lost_cursors: _abc.Iterable[_builtins.str] | None = ...,
+        resume_after: _builtins.str = ...,
+        truncations: _abc.Iterable[Global___Truncation] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["endpoint", b"endpoint"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["endpoint", b"endpoint", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after", "truncations", b"truncations"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "lost_cursors", b"lost_cursors", "resume_after", b"resume_after", "truncations", b"truncations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CheckEndpointResponse: typing_extensions.TypeAlias = CheckEndpointResponse
+Global___CheckEndpointResponse: _TypeAlias = CheckEndpointResponse  # noqa: Y015
 
-@typing.final
-class ListEndpointsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListEndpointsRequest(_message.Message):
     """The request message of `ListEndpoints`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USER_FIELD_NUMBER: builtins.int
-    AFTER_FIELD_NUMBER: builtins.int
-    KNOWN_VERSION_FIELD_NUMBER: builtins.int
-    user: builtins.str
+    USER_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    KNOWN_VERSION_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
     """If set, the response contains all endpoints of this user, which are first checked as in `CheckEndpoint`."""
-    after: builtins.str
+    after: _builtins.str
     """Without `user`, the ID of the last endpoint on the previous page. The list ends with an empty page."""
-    known_version: builtins.str
+    known_version: _builtins.str
     """The `version` of an earlier response. If it is still current, the response contains no endpoints."""
     def _unary_response(self) -> ListEndpointsResponse: ...
     def __init__(
         self,
         *,
-        user: builtins.str = ...,
-        after: builtins.str = ...,
-        known_version: builtins.str = ...,
+        user: _builtins.str = ...,
+        after: _builtins.str = ...,
+        known_version: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "known_version", b"known_version", "user", b"user"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "known_version", b"known_version", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListEndpointsRequest: typing_extensions.TypeAlias = ListEndpointsRequest
+Global___ListEndpointsRequest: _TypeAlias = ListEndpointsRequest  # noqa: Y015
 
-@typing.final
-class ListEndpointsResponse(google.protobuf.message.Message):
+@_typing.final
+class ListEndpointsResponse(_message.Message):
     """The response message of `ListEndpoints`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENDPOINTS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    version: builtins.str
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.str
     """A value that changes whenever an endpoint changes or the gateway restarts."""
-    @property
-    def endpoints(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Endpoint]:
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Endpoint]:
         """The endpoints, in the order of their IDs."""
 
     def __init__(
         self,
         *,
-        endpoints: collections.abc.Iterable[Global___Endpoint] | None = ...,
-        version: builtins.str = ...,
+        endpoints: _abc.Iterable[Global___Endpoint] | None = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["endpoints", b"endpoints", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListEndpointsResponse: typing_extensions.TypeAlias = ListEndpointsResponse
+Global___ListEndpointsResponse: _TypeAlias = ListEndpointsResponse  # noqa: Y015
 
-@typing.final
-class RecordProgressRequest(google.protobuf.message.Message):
+@_typing.final
+class RecordProgressRequest(_message.Message):
     """The request message of `RecordProgress`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class FinishedEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class FinishedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___EndpointPosition: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___EndpointPosition | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class FinishedTruncationsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class FinishedTruncationsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    FINISHED_FIELD_NUMBER: builtins.int
-    GONE_FIELD_NUMBER: builtins.int
-    FINISHED_TRUNCATIONS_FIELD_NUMBER: builtins.int
-    gone: builtins.str
+    FINISHED_FIELD_NUMBER: _builtins.int
+    GONE_FIELD_NUMBER: _builtins.int
+    FINISHED_TRUNCATIONS_FIELD_NUMBER: _builtins.int
+    gone: _builtins.str
     """The ID of an endpoint that has responded with status 410, if any."""
-    @property
-    def finished(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___EndpointPosition]:
+    @_builtins.property
+    def finished(self) -> _containers.MessageMap[_builtins.str, Global___EndpointPosition]:
         """Maps the IDs of up to 100 endpoints to the position up to which no event remains to be sent."""
 
-    @property
-    def finished_truncations(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def finished_truncations(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Maps the IDs of up to 100 endpoints to the `Truncation.event_id` up to which no truncation remains to be sent."""
 
     def _unary_response(self) -> RecordProgressResponse: ...
     def __init__(
         self,
         *,
-        finished: collections.abc.Mapping[builtins.str, Global___EndpointPosition] | None = ...,
-        gone: builtins.str = ...,
-        finished_truncations: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        finished: _abc.Mapping[_builtins.str, Global___EndpointPosition] | None = ...,
+        gone: _builtins.str = ...,
+        finished_truncations: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["finished", b"finished", "finished_truncations", b"finished_truncations", "gone", b"gone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["finished", b"finished", "finished_truncations", b"finished_truncations", "gone", b"gone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecordProgressRequest: typing_extensions.TypeAlias = RecordProgressRequest
+Global___RecordProgressRequest: _TypeAlias = RecordProgressRequest  # noqa: Y015
 
-@typing.final
-class RecordProgressResponse(google.protobuf.message.Message):
+@_typing.final
+class RecordProgressResponse(_message.Message):
     """The response message of `RecordProgress`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecordProgressResponse: typing_extensions.TypeAlias = RecordProgressResponse
+Global___RecordProgressResponse: _TypeAlias = RecordProgressResponse  # noqa: Y015
 
-@typing.final
-class ImportEndpointsRequest(google.protobuf.message.Message):
+@_typing.final
+class ImportEndpointsRequest(_message.Message):
     """The request message of `ImportEndpoints`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENDPOINTS_FIELD_NUMBER: builtins.int
-    @property
-    def endpoints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    ENDPOINTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def endpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Up to 100 endpoints, each a `nodes.core.users.webhooks.Endpoint` encoded in JSON. An empty list ends the import."""
 
     def _unary_response(self) -> ImportEndpointsResponse: ...
     def __init__(
         self,
         *,
-        endpoints: collections.abc.Iterable[builtins.bytes] | None = ...,
+        endpoints: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["endpoints", b"endpoints"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoints", b"endpoints"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportEndpointsRequest: typing_extensions.TypeAlias = ImportEndpointsRequest
+Global___ImportEndpointsRequest: _TypeAlias = ImportEndpointsRequest  # noqa: Y015
 
-@typing.final
-class ImportEndpointsResponse(google.protobuf.message.Message):
+@_typing.final
+class ImportEndpointsResponse(_message.Message):
     """The response message of `ImportEndpoints`. It has no fields."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ImportEndpointsResponse: typing_extensions.TypeAlias = ImportEndpointsResponse
+Global___ImportEndpointsResponse: _TypeAlias = ImportEndpointsResponse  # noqa: Y015

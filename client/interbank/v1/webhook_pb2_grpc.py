@@ -5,7 +5,7 @@ import warnings
 
 from interbank.v1 import webhook_pb2 as interbank_dot_v1_dot_webhook__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in interbank/v1/webhook_pb2_grpc.py depends on'
+        + ' but the generated code in interbank/v1/webhook_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class WebhookServiceStub(object):
+class WebhookServiceStub:
     """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it.
     """
 
@@ -67,7 +67,7 @@ class WebhookServiceStub(object):
                 _registered_method=True)
 
 
-class WebhookServiceServicer(object):
+class WebhookServiceServicer:
     """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it.
     """
 
@@ -171,7 +171,7 @@ def add_WebhookServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class WebhookService(object):
+class WebhookService:
     """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it.
     """
 

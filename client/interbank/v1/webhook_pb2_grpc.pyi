@@ -7,184 +7,37 @@ The gateway stores the endpoints, and the HTTP API sends their events. Each endp
 the credentials that were used to set it up. If any of them stops being valid, the endpoint is suspended.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import interbank.v1.webhook_pb2
+from collections import abc as _abc
+from grpc import aio as _aio
+from interbank.v1 import webhook_pb2 as _webhook_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_WebhookServiceAuthorizeEndpointChangeType = typing_extensions.TypeVar(
-    '_WebhookServiceAuthorizeEndpointChangeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse,
-    ],
-)
 
-_WebhookServiceConfirmEndpointChangeType = typing_extensions.TypeVar(
-    '_WebhookServiceConfirmEndpointChangeType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse,
-    ],
-)
-
-_WebhookServiceCheckEndpointType = typing_extensions.TypeVar(
-    '_WebhookServiceCheckEndpointType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.CheckEndpointRequest,
-        interbank.v1.webhook_pb2.CheckEndpointResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.CheckEndpointRequest,
-        interbank.v1.webhook_pb2.CheckEndpointResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.CheckEndpointRequest,
-        interbank.v1.webhook_pb2.CheckEndpointResponse,
-    ],
-)
-
-_WebhookServiceListEndpointsType = typing_extensions.TypeVar(
-    '_WebhookServiceListEndpointsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ListEndpointsRequest,
-        interbank.v1.webhook_pb2.ListEndpointsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ListEndpointsRequest,
-        interbank.v1.webhook_pb2.ListEndpointsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ListEndpointsRequest,
-        interbank.v1.webhook_pb2.ListEndpointsResponse,
-    ],
-)
-
-_WebhookServiceRecordProgressType = typing_extensions.TypeVar(
-    '_WebhookServiceRecordProgressType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.RecordProgressRequest,
-        interbank.v1.webhook_pb2.RecordProgressResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.RecordProgressRequest,
-        interbank.v1.webhook_pb2.RecordProgressResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.RecordProgressRequest,
-        interbank.v1.webhook_pb2.RecordProgressResponse,
-    ],
-)
-
-_WebhookServiceImportEndpointsType = typing_extensions.TypeVar(
-    '_WebhookServiceImportEndpointsType',
-    grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ImportEndpointsRequest,
-        interbank.v1.webhook_pb2.ImportEndpointsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ImportEndpointsRequest,
-        interbank.v1.webhook_pb2.ImportEndpointsResponse,
-    ],
-    default=grpc.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ImportEndpointsRequest,
-        interbank.v1.webhook_pb2.ImportEndpointsResponse,
-    ],
-)
-
-class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeType, _WebhookServiceConfirmEndpointChangeType, _WebhookServiceCheckEndpointType, _WebhookServiceListEndpointsType, _WebhookServiceRecordProgressType, _WebhookServiceImportEndpointsType]):
+class WebhookServiceStub:
     """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it."""
 
-    @typing.overload
-    def __init__(self: WebhookServiceStub[
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
-            interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
-            interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.CheckEndpointRequest,
-            interbank.v1.webhook_pb2.CheckEndpointResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.ListEndpointsRequest,
-            interbank.v1.webhook_pb2.ListEndpointsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.RecordProgressRequest,
-            interbank.v1.webhook_pb2.RecordProgressResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.ImportEndpointsRequest,
-            interbank.v1.webhook_pb2.ImportEndpointsResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: WebhookServiceStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
-            interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
-            interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.CheckEndpointRequest,
-            interbank.v1.webhook_pb2.CheckEndpointResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.ListEndpointsRequest,
-            interbank.v1.webhook_pb2.ListEndpointsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.RecordProgressRequest,
-            interbank.v1.webhook_pb2.RecordProgressResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            interbank.v1.webhook_pb2.ImportEndpointsRequest,
-            interbank.v1.webhook_pb2.ImportEndpointsResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    AuthorizeEndpointChange: _WebhookServiceAuthorizeEndpointChangeType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> WebhookServiceAsyncStub: ...
+    AuthorizeEndpointChange: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.AuthorizeEndpointChangeRequest, _webhook_pb2.AuthorizeEndpointChangeResponse]
     """Creates, changes or deletes one of the caller's webhook endpoints, and records this in the audit log. The HTTP
     API calls it with its own caller's session or API key.
 
@@ -194,8 +47,7 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
     - `FAILED_PRECONDITION`: the caller has too many endpoints, or is enabling an endpoint that was created before
       an operator secured the user (see `AdminService.SecureUser`).
     """
-
-    ConfirmEndpointChange: _WebhookServiceConfirmEndpointChangeType
+    ConfirmEndpointChange: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.ConfirmEndpointChangeRequest, _webhook_pb2.ConfirmEndpointChangeResponse]
     """Verifies the caller's password, passkey, or recent login through an OpenID Connect provider, and changes
     nothing. The web console calls it before asking the HTTP API for an endpoint's secret. This extra check is
     needed because a stolen console cookie works without a client certificate.
@@ -205,61 +57,70 @@ class WebhookServiceStub(typing.Generic[_WebhookServiceAuthorizeEndpointChangeTy
     - `PERMISSION_DENIED`: the verification failed.
     - `FAILED_PRECONDITION`: the caller must confirm the call with a passkey.
     """
-
-    CheckEndpoint: _WebhookServiceCheckEndpointType
+    CheckEndpoint: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.CheckEndpointRequest, _webhook_pb2.CheckEndpointResponse]
     """Returns a webhook endpoint, after suspending it if its grant is no longer valid. The HTTP API calls it before
     each delivery attempt. The response includes the signing secrets only if the endpoint is enabled.
     """
-
-    ListEndpoints: _WebhookServiceListEndpointsType
+    ListEndpoints: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.ListEndpointsRequest, _webhook_pb2.ListEndpointsResponse]
     """Lists webhook endpoints, without their signing secrets."""
-
-    RecordProgress: _WebhookServiceRecordProgressType
+    RecordProgress: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.RecordProgressRequest, _webhook_pb2.RecordProgressResponse]
     """Advances the checkpoints from which events are sent again if the HTTP API loses its database, and disables the
     endpoints that have responded with status 410.
     """
-
-    ImportEndpoints: _WebhookServiceImportEndpointsType
+    ImportEndpoints: _grpc.UnaryUnaryMultiCallable[_webhook_pb2.ImportEndpointsRequest, _webhook_pb2.ImportEndpointsResponse]
     """Takes over any endpoints that are stored in the HTTP API's database. The call does nothing once an import has
     ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
     """
 
-WebhookServiceAsyncStub: typing_extensions.TypeAlias = WebhookServiceStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
-        interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
-        interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.CheckEndpointRequest,
-        interbank.v1.webhook_pb2.CheckEndpointResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ListEndpointsRequest,
-        interbank.v1.webhook_pb2.ListEndpointsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.RecordProgressRequest,
-        interbank.v1.webhook_pb2.RecordProgressResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        interbank.v1.webhook_pb2.ImportEndpointsRequest,
-        interbank.v1.webhook_pb2.ImportEndpointsResponse,
-    ],
-]
-
-class WebhookServiceServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class WebhookServiceAsyncStub(WebhookServiceStub):
     """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it."""
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    AuthorizeEndpointChange: _aio.UnaryUnaryMultiCallable[_webhook_pb2.AuthorizeEndpointChangeRequest, _webhook_pb2.AuthorizeEndpointChangeResponse]  # type: ignore[assignment]
+    """Creates, changes or deletes one of the caller's webhook endpoints, and records this in the audit log. The HTTP
+    API calls it with its own caller's session or API key.
+
+    Errors:
+
+    - `NOT_FOUND`: the caller has no such endpoint.
+    - `FAILED_PRECONDITION`: the caller has too many endpoints, or is enabling an endpoint that was created before
+      an operator secured the user (see `AdminService.SecureUser`).
+    """
+    ConfirmEndpointChange: _aio.UnaryUnaryMultiCallable[_webhook_pb2.ConfirmEndpointChangeRequest, _webhook_pb2.ConfirmEndpointChangeResponse]  # type: ignore[assignment]
+    """Verifies the caller's password, passkey, or recent login through an OpenID Connect provider, and changes
+    nothing. The web console calls it before asking the HTTP API for an endpoint's secret. This extra check is
+    needed because a stolen console cookie works without a client certificate.
+
+    Errors:
+
+    - `PERMISSION_DENIED`: the verification failed.
+    - `FAILED_PRECONDITION`: the caller must confirm the call with a passkey.
+    """
+    CheckEndpoint: _aio.UnaryUnaryMultiCallable[_webhook_pb2.CheckEndpointRequest, _webhook_pb2.CheckEndpointResponse]  # type: ignore[assignment]
+    """Returns a webhook endpoint, after suspending it if its grant is no longer valid. The HTTP API calls it before
+    each delivery attempt. The response includes the signing secrets only if the endpoint is enabled.
+    """
+    ListEndpoints: _aio.UnaryUnaryMultiCallable[_webhook_pb2.ListEndpointsRequest, _webhook_pb2.ListEndpointsResponse]  # type: ignore[assignment]
+    """Lists webhook endpoints, without their signing secrets."""
+    RecordProgress: _aio.UnaryUnaryMultiCallable[_webhook_pb2.RecordProgressRequest, _webhook_pb2.RecordProgressResponse]  # type: ignore[assignment]
+    """Advances the checkpoints from which events are sent again if the HTTP API loses its database, and disables the
+    endpoints that have responded with status 410.
+    """
+    ImportEndpoints: _aio.UnaryUnaryMultiCallable[_webhook_pb2.ImportEndpointsRequest, _webhook_pb2.ImportEndpointsResponse]  # type: ignore[assignment]
+    """Takes over any endpoints that are stored in the HTTP API's database. The call does nothing once an import has
+    ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
+    """
+
+class WebhookServiceServicer(metaclass=_abc_1.ABCMeta):
+    """Stores webhook endpoints, and checks whether an endpoint may still receive events. The gateway serves it."""
+
+    @_abc_1.abstractmethod
     def AuthorizeEndpointChange(
         self,
-        request: interbank.v1.webhook_pb2.AuthorizeEndpointChangeRequest,
+        request: _webhook_pb2.AuthorizeEndpointChangeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.AuthorizeEndpointChangeResponse]]:
+    ) -> _typing.Union[_webhook_pb2.AuthorizeEndpointChangeResponse, _abc.Awaitable[_webhook_pb2.AuthorizeEndpointChangeResponse]]:
         """Creates, changes or deletes one of the caller's webhook endpoints, and records this in the audit log. The HTTP
         API calls it with its own caller's session or API key.
 
@@ -270,12 +131,12 @@ class WebhookServiceServicer(metaclass=abc.ABCMeta):
           an operator secured the user (see `AdminService.SecureUser`).
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ConfirmEndpointChange(
         self,
-        request: interbank.v1.webhook_pb2.ConfirmEndpointChangeRequest,
+        request: _webhook_pb2.ConfirmEndpointChangeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.ConfirmEndpointChangeResponse]]:
+    ) -> _typing.Union[_webhook_pb2.ConfirmEndpointChangeResponse, _abc.Awaitable[_webhook_pb2.ConfirmEndpointChangeResponse]]:
         """Verifies the caller's password, passkey, or recent login through an OpenID Connect provider, and changes
         nothing. The web console calls it before asking the HTTP API for an endpoint's secret. This extra check is
         needed because a stolen console cookie works without a client certificate.
@@ -286,42 +147,42 @@ class WebhookServiceServicer(metaclass=abc.ABCMeta):
         - `FAILED_PRECONDITION`: the caller must confirm the call with a passkey.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CheckEndpoint(
         self,
-        request: interbank.v1.webhook_pb2.CheckEndpointRequest,
+        request: _webhook_pb2.CheckEndpointRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.webhook_pb2.CheckEndpointResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.CheckEndpointResponse]]:
+    ) -> _typing.Union[_webhook_pb2.CheckEndpointResponse, _abc.Awaitable[_webhook_pb2.CheckEndpointResponse]]:
         """Returns a webhook endpoint, after suspending it if its grant is no longer valid. The HTTP API calls it before
         each delivery attempt. The response includes the signing secrets only if the endpoint is enabled.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListEndpoints(
         self,
-        request: interbank.v1.webhook_pb2.ListEndpointsRequest,
+        request: _webhook_pb2.ListEndpointsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.webhook_pb2.ListEndpointsResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.ListEndpointsResponse]]:
+    ) -> _typing.Union[_webhook_pb2.ListEndpointsResponse, _abc.Awaitable[_webhook_pb2.ListEndpointsResponse]]:
         """Lists webhook endpoints, without their signing secrets."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RecordProgress(
         self,
-        request: interbank.v1.webhook_pb2.RecordProgressRequest,
+        request: _webhook_pb2.RecordProgressRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.webhook_pb2.RecordProgressResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.RecordProgressResponse]]:
+    ) -> _typing.Union[_webhook_pb2.RecordProgressResponse, _abc.Awaitable[_webhook_pb2.RecordProgressResponse]]:
         """Advances the checkpoints from which events are sent again if the HTTP API loses its database, and disables the
         endpoints that have responded with status 410.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ImportEndpoints(
         self,
-        request: interbank.v1.webhook_pb2.ImportEndpointsRequest,
+        request: _webhook_pb2.ImportEndpointsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[interbank.v1.webhook_pb2.ImportEndpointsResponse, collections.abc.Awaitable[interbank.v1.webhook_pb2.ImportEndpointsResponse]]:
+    ) -> _typing.Union[_webhook_pb2.ImportEndpointsResponse, _abc.Awaitable[_webhook_pb2.ImportEndpointsResponse]]:
         """Takes over any endpoints that are stored in the HTTP API's database. The call does nothing once an import has
         ended or a user has changed an endpoint, so an old database cannot bring an endpoint back.
         """
 
-def add_WebhookServiceServicer_to_server(servicer: WebhookServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_WebhookServiceServicer_to_server(servicer: WebhookServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,14 +8,9 @@ soon as its commit returns.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
-from typing import Generic, TypeVar
-
-Item = TypeVar("Item")
-State = TypeVar("State")
-Result = TypeVar("Result")
 
 
-class BatchQueue(Generic[Item]):
+class BatchQueue[Item]:
     """A first-in, first-out queue that is emptied all at once. It supports one event loop and one consumer."""
 
     def __init__(self) -> None:
@@ -61,7 +56,7 @@ class BatchQueue(Generic[Item]):
                 await asyncio.sleep(0)
 
 
-class PendingQuery(Generic[State, Result]):
+class PendingQuery[State, Result]:
     """A function that an engine runs on its state between two batches, together with a future for its result.
 
     An exception from the function is passed to the caller, unless it is one of the ``fatal`` types. A fatal

@@ -32,7 +32,7 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from heapq import heappop, heappush
 from itertools import count
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 SHARE_WHILE_PAYING = 0.2
 SHARE_WHILE_IDLE = 0.9
@@ -62,8 +62,6 @@ DEPTH_MIN = 16
 _FIRST_ESTIMATE_S = SLICE_S / 2
 _IDLE_LANES_MAX = 10_000
 
-Item = TypeVar("Item", bound=Hashable)
-
 
 class Lane(NamedTuple):
     """The identity of a queue of reads that belongs to ``owner``. At most ``width`` of its turns run at once."""
@@ -80,7 +78,7 @@ class Turn(NamedTuple):
     is_overtaking: bool
 
 
-class _LaneState(Generic[Item]):
+class _LaneState[Item: Hashable]:
     def __init__(self) -> None:
         self.waiting = OrderedDict[Item, None]()
         self.running = 0
@@ -91,7 +89,7 @@ class _LaneState(Generic[Item]):
         """Whether the lane has an entry in one of the two heaps."""
 
 
-class ReadSchedule(Generic[Item]):
+class ReadSchedule[Item: Hashable]:
     """The schedule of the reads that are waiting for a turn.
 
     After each change, call `start` until it returns None. Call it again when the time that `delay_s` returns has

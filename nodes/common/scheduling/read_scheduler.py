@@ -9,11 +9,9 @@ import time
 import types
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from nodes.common.scheduling.read_schedule import PAYING_S, PER_PAYMENT_S, Lane, ReadSchedule, Turn
-
-T = TypeVar("T")
 
 _TIMER_MIN_S = 0.001
 """The event loop rounds a shorter delay down to none."""
@@ -171,7 +169,7 @@ current_reader: ContextVar[Reader | None] = ContextVar("current_reader", default
 
 
 @types.coroutine
-def metered(coroutine: Coroutine[Any, Any, T], spend: Callable[[float], None]) -> Generator[Any, Any, T]:
+def metered[T](coroutine: Coroutine[Any, Any, T], spend: Callable[[float], None]) -> Generator[Any, Any, T]:
     """Await ``coroutine``. Each time it suspends or finishes, call ``spend`` with the seconds that it just ran."""
     resume: Callable[[Any], Any] = coroutine.send
     value = None

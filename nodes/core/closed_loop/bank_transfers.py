@@ -173,7 +173,7 @@ class BankTransfer(Record, frozen=True):
         """Each time that staff have said whether a debit is a settlement."""
         return [it for it in self._parse_answers() if it.disposition in DEBIT_MARKS and not self.is_credit]
 
-    def with_marks(self, marks: Sequence[Answer]) -> "BankTransfer":
+    def with_marks(self, marks: Sequence[Answer]) -> BankTransfer:
         """Return a debit that is not dismissed, as it is after these marks.
 
         A mark changes no state, so the debit is still found to be a recall or a payout if it is one.
@@ -184,13 +184,13 @@ class BankTransfer(Record, frozen=True):
         pairs = (text.split(":") for text in self.dismissals.split())
         return [Answer(int(at_us), Disposition(int(disposition))) for at_us, disposition in pairs]
 
-    def with_answers(self, answers: Sequence[Answer]) -> "BankTransfer":
+    def with_answers(self, answers: Sequence[Answer]) -> BankTransfer:
         """Return the record as it is after these answers. Without any, it is not dismissed."""
         dismissals = " ".join(f"{answer.at_us}:{answer.disposition:d}" for answer in answers)
         disposition = answers[-1].disposition if answers else Disposition.UNSPECIFIED
         return replace(self, is_dismissed=bool(answers), disposition=disposition, dismissals=dismissals)
 
-    def dismiss(self, at_us: int, disposition: Disposition = Disposition.UNSPECIFIED) -> "BankTransfer":
+    def dismiss(self, at_us: int, disposition: Disposition = Disposition.UNSPECIFIED) -> BankTransfer:
         """Return the dismissed record. If it is already dismissed, a new ``disposition`` is a correction."""
         if self.is_dismissed and disposition in (Disposition.UNSPECIFIED, self.disposition):
             return self
@@ -206,7 +206,7 @@ class BankTransfer(Record, frozen=True):
         """The idempotency key of the transfer's deposit (`nodes.core.closed_loop.batches.Row`)."""
         return f"transfer {self.id}"
 
-    def close(self, outcome: Decision | None = None) -> "BankTransfer":
+    def close(self, outcome: Decision | None = None) -> BankTransfer:
         """Return the record that remains of a resolved entry. ``outcome`` is as for `state_of`."""
         sequence = outcome.sequence if outcome and outcome.is_committed else 0
         text = "" if self.is_credit or self.is_reversal else self.text

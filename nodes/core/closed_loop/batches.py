@@ -35,7 +35,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from uuid import UUID
 
 from interbank.money import PAYMENT_MAX, format_money
@@ -53,8 +53,6 @@ _DERIVED_ID_VERSION = 8
 _EXAMPLES_MAX = 5
 _WARNINGS_MAX = 20
 """The most warnings of one kind that `limit` keeps."""
-
-_Item = TypeVar("_Item")
 
 
 class Row(NamedTuple):
@@ -167,7 +165,7 @@ def _fits(kind: Kind, row: Row, decision: Decision) -> bool:
     return is_same_amount and (earlier.kind, account_of(earlier)) == (kind, row.account)
 
 
-def _number(items: Iterable[tuple[int, _Item]]) -> dict[tuple[int, int], _Item]:
+def _number[Item](items: Iterable[tuple[int, Item]]) -> dict[tuple[int, int], Item]:
     """Key each item by its amount, and by the number of earlier items with that amount."""
     counters = defaultdict[int, Iterator[int]](count)
     return {(amount_minor, next(counters[amount_minor])): item for amount_minor, item in items}

@@ -47,7 +47,7 @@ class Run(NamedTuple):
     last_date: str
 
     @classmethod
-    def of(cls, run: PayoutRun, zone: tzinfo) -> "Run":
+    def of(cls, run: PayoutRun, zone: tzinfo) -> Run:
         """Return what matching needs of a run. No date lies between those of a run that was never downloaded."""
         last_date = add_days(day_of(downloads_of(run)[-1].at_us, zone), _DAYS_MAX) if run.downloads else ""
         return cls(run.id, run.message_id, day_of(run.sealed_at_us, zone), last_date)

@@ -178,7 +178,7 @@ def check_entry(previous: ChainHead, entry: ChainHead, content: EntryContent) ->
         return f"{covered}: {len(content.records)} found, {expected} expected (chain entry {entry.number})"
     try:
         is_intact = extend_chain(replace(previous, number=entry.number - 1), content) == entry
-    except (OverflowError, TypeError, ValueError):  # A tampered record can contain any value.
+    except OverflowError, TypeError, ValueError:  # A tampered record can contain any value.
         is_intact = False
     return None if is_intact else f"{covered} were altered (chain entry {entry.number})"
 

@@ -10,7 +10,7 @@ place of an enum.
 import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -39,9 +39,7 @@ It is smaller than `RECORDS_PAGE` because each entry may include a checkpoint of
 one message.
 """
 
-Item = TypeVar("Item", Decision, Entry)
-
-Pages = Callable[[], Iterator[Sequence[Item]]]
+type Pages[Item: (Decision, Entry)] = Callable[[], Iterator[Sequence[Item]]]
 """A function that yields all records in sequence order, in pages of up to a few thousand.
 
 Each call starts again from the first record.
@@ -64,7 +62,7 @@ class LogPosition(Record, frozen=True):
     head: ChainHead = genesis_head(GATEWAY)
     epoch: int = 0
 
-    def is_after(self, other: "LogPosition") -> bool:
+    def is_after(self, other: LogPosition) -> bool:
         """Return whether this position is on a later timeline than ``other``, or includes a later commit."""
         if self.timeline != other.timeline:
             return self.timeline > other.timeline

@@ -177,7 +177,6 @@ class BankStream:
 
     async def open(self) -> pb.TransactResponse:
         """Return the bank's opening message, which lists its in-doubt attempts."""
-        # Not wait_for: before Python 3.12 it can swallow a cancellation, and the gateway would never stop.
         async with asyncio.timeout(deadlines.handshake_s):
             opening = await self._call.read()
         if opening is grpc.aio.EOF:
@@ -214,7 +213,7 @@ class BankStream:
         elif self._linger is None:
             self._linger = asyncio.get_running_loop().call_later(_LINGER_S, self._mark_due)
 
-    async def flush(self) -> "bank_pb2_grpc.BankServiceAsyncStub":
+    async def flush(self) -> bank_pb2_grpc.BankServiceAsyncStub:
         """Wait until the bank has applied every batch queued so far; return a stub on the stream's channel.
 
         Raises ConnectionError if the stream closes first.
@@ -232,13 +231,13 @@ class BankStream:
         await self._wait_until(lambda: self._window.acked_number >= number)
         return self._stub
 
-    def clock_stub(self) -> "clock_pb2_grpc.ClockServiceAsyncStub":
+    def clock_stub(self) -> clock_pb2_grpc.ClockServiceAsyncStub:
         """Return a stub on the stream's channel. Raises ConnectionError if the stream is closed."""
         if self._is_closed:
             raise ConnectionError("the stream is closed")
         return clock_pb2_grpc.ClockServiceStub(self._channel)
 
-    def hand_over(self, successor: "BankStream") -> None:
+    def hand_over(self, successor: BankStream) -> None:
         """Drain this stream, and make each `flush` of ``successor`` wait for this stream's batches too."""
         successor._replaced = self
         self.drain()

@@ -100,9 +100,7 @@ class PaymentTracer:
         provider.add_span_processor(self._processor)
         return provider.get_tracer("interbank")
 
-    async def _finish(
-        self, span: Span, answered: "asyncio.Future[tuple[Answer, int]]", banks: _Connections
-    ) -> None:
+    async def _finish(self, span: Span, answered: asyncio.Future[tuple[Answer, int]], banks: _Connections) -> None:
         with suppress(TimeoutError):  # a bank stays away, or the term has ended without an answer
             async with asyncio.timeout(_POSTING_TIMEOUT_S):
                 answer, answered_us = await answered
@@ -140,7 +138,7 @@ class PaymentTracer:
 
 
 def _reply_and_note(
-    reply: Reply, answered: "asyncio.Future[tuple[Answer, int]]", answers: list[tuple[Request, Answer]]
+    reply: Reply, answered: asyncio.Future[tuple[Answer, int]], answers: list[tuple[Request, Answer]]
 ) -> None:
     reply(answers)
     if not answered.done():

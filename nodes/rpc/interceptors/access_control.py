@@ -36,7 +36,7 @@ class AccessRule(NamedTuple):
 
     peers: frozenset[PeerKind]
     roles: frozenset[int]
-    console: "AccessRule | None" = None
+    console: AccessRule | None = None
     scopes: frozenset[int] = frozenset()
     approval_roles: frozenset[int] = frozenset()
     only_through_api: bool = False
@@ -47,7 +47,7 @@ class AccessRule(NamedTuple):
         """Whether the method of a console rule is read-only. This is true exactly if auditors may call it."""
         return access_pb2.ROLE_AUDITOR in self.roles
 
-    def for_identity(self, identity: Identity) -> "AccessRule":
+    def for_identity(self, identity: Identity) -> AccessRule:
         """Return the rule that applies to a certificate."""
         return self.console if self.console and identity.is_console else self
 

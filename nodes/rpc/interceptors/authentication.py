@@ -130,7 +130,7 @@ class AuthenticationInterceptor(Interceptor):
         for call, scope in self._streams.items():
             try:
                 self.verify_certificate(call)
-            except (PermissionDenied, Unavailable):
+            except PermissionDenied, Unavailable:
                 if not scope.expired():
                     scope.reschedule(0)
 

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -21,7 +21,7 @@ from nodes.rpc.context import Caller, Context, Metadata, set_caller
 from nodes.rpc.errors import RpcError
 from nodes.security.tls import Peer, read_peer
 
-MethodHandler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
+type MethodHandler = grpc.RpcMethodHandler[Any, Any]
 MessageHook = Callable[[Message], None]
 
 
@@ -104,9 +104,9 @@ class Interceptor(grpc.aio.ServerInterceptor):
 
     async def intercept_service(
         self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> "MethodHandler | None":
+    ) -> MethodHandler | None:
         """Return the wrapped handler for a call. For an unknown method, return None and cache nothing."""
         method = handler_call_details.method
         if method not in self._handlers:
@@ -165,7 +165,7 @@ async def _call_method(handler: MethodHandler, call: Call) -> Message | None:
     if not inspect.isasyncgen(result):
         return cast(Message | None, await result)
     # Written here and not yielded to gRPC, so that an interceptor can also end a call that is blocked in a write.
-    async with aclosing(cast(AsyncGenerator[Message, None], result)) as responses:
+    async with aclosing(cast(AsyncGenerator[Message], result)) as responses:
         async for response in responses:
             await call.write(response)
     return None
@@ -175,7 +175,7 @@ async def _read_requests(
     call: Call, requests: AsyncIterator[bytes], decode: Callable[[bytes], Message]
 ) -> AsyncIterator[Message]:
     # Closed explicitly, or gRPC's iterator and its last message would wait for the garbage collector.
-    async with aclosing(cast(AsyncGenerator[bytes, None], aiter(requests))) as stream:
+    async with aclosing(cast(AsyncGenerator[bytes], aiter(requests))) as stream:
         async for encoded in stream:
             request, call.request_bytes = require_decoded(_try_decode(decode, encoded)), len(encoded)
             for hook in call.request_hooks:

@@ -27,7 +27,7 @@ class PartsSelector(grpc.aio.ServerInterceptor):
 
     async def intercept_service(
         self, continuation: _Continuation, handler_call_details: grpc.HandlerCallDetails
-    ) -> "MethodHandler | None":
+    ) -> MethodHandler | None:
         """Return the method's handler, which takes a stream if the call announces parts."""
         handler: Any = await continuation(handler_call_details)
         if handler is None or not handler_call_details.method.startswith(BULK_METHODS):
@@ -52,7 +52,7 @@ class BulkInterceptor(Interceptor):
 
     async def intercept_service(
         self, continuation: _Continuation, handler_call_details: grpc.HandlerCallDetails
-    ) -> "MethodHandler | None":
+    ) -> MethodHandler | None:
         """Wrap only the bulk methods, so that payments incur no overhead."""
         if handler_call_details.method.startswith(BULK_METHODS):
             return await super().intercept_service(continuation, handler_call_details)
@@ -84,7 +84,7 @@ def _read_size(call: Call) -> int:
 
 async def _join(call: Call, size: int) -> None:
     encoded = bytearray()
-    async with aclosing(cast(AsyncGenerator[bytes, None], aiter(cast(Any, call.requests)))) as parts:
+    async with aclosing(cast(AsyncGenerator[bytes], aiter(cast(Any, call.requests)))) as parts:
         async for part in receive_parts(parts):
             encoded += part
             if len(encoded) > size:

@@ -79,9 +79,9 @@ class ReadsInterceptor(Interceptor):
 
     async def intercept_service(
         self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> "MethodHandler | None":
+    ) -> MethodHandler | None:
         """Wrap only the handlers of read-only methods, so that payments incur no overhead."""
         inner = await continuation(handler_call_details)
         if inner is None or not is_read(handler_call_details.method):

@@ -244,9 +244,9 @@ async def _connect_to_any(parameters: dict[str, Any]) -> _Driver:
     attempts = [asyncio.create_task(_Driver.connect(autocommit=True, **parameters | each)) for each in servers]
     driver, errors = None, []
     try:
-        for attempt in asyncio.as_completed(attempts):
+        for finished in asyncio.as_completed(attempts):
             try:
-                return (driver := await attempt)
+                return (driver := await finished)
             except psycopg.OperationalError as error:
                 errors.append(str(error))
         raise psycopg.OperationalError("; ".join(sorted(errors)))

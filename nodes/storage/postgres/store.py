@@ -18,12 +18,13 @@ from itertools import count
 from typing import NoReturn
 
 import msgspec
+from msgspec import Struct
 
 from nodes.common.file_watch import FileWatch
 from nodes.core.history.hash_chain import ChainHead, ChainPage, PeerCheckpoint, genesis_head
 from nodes.core.models import IdempotencyKey
 from nodes.core.replication.lease import Offer
-from nodes.storage.columns import CheckpointRow, Stored
+from nodes.storage.columns import CheckpointRow
 from nodes.storage.errors import DatabaseError, LeaseLost
 from nodes.storage.interface import Store
 from nodes.storage.postgres.connection import Connection
@@ -79,7 +80,9 @@ class PostgresStore(Store):
         self._newest_id = await self._connection.value(newest) or b""
         return await self._connection.value(f"SELECT max(sequence) FROM {table}") or 0
 
-    async def _select_payments(self, table: Table[Stored], keys: Collection[IdempotencyKey]) -> list[Stored]:
+    async def _select_payments[Stored: Struct](
+        self, table: Table[Stored], keys: Collection[IdempotencyKey]
+    ) -> list[Stored]:
         # An ID above all stored ones needs no lookup. That covers most new payments: UUIDv7 grows with time.
         payment_ids = {payment_id for payment_id, _ in keys if payment_id <= self._newest_id}
         return await table.select_in(self._connection, "payment_id", payment_ids)

@@ -17,7 +17,7 @@ from nodes.core.history.hash_chain import ChainHead
 from nodes.core.history.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
-from nodes.storage.columns import CheckpointRow, Columns, Stored
+from nodes.storage.columns import CheckpointRow, Columns
 from nodes.storage.gateway_changes import Session
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
@@ -52,7 +52,7 @@ def array(values: Collection[Any], sql_type: str = "text") -> str:
     return "{" + text + "}"
 
 
-class Table(Columns[Stored]):
+class Table[Stored: Struct](Columns[Stored]):
     """A table with one ``record`` in each row."""
 
     def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:
@@ -84,7 +84,7 @@ class Table(Columns[Stored]):
         if not records:
             return None
         columns, rows = self._rows(records)
-        arrays = map(array, zip(*rows, strict=True), map(self._types.__getitem__, columns))
+        arrays = map(array, zip(*rows, strict=True), map(self._types.__getitem__, columns), strict=False)
         return f"{self._inserts[columns]} {on_conflict}", list(arrays)
 
     def delete(self, column: str, values: Collection[Any]) -> Write:

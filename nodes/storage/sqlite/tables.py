@@ -6,7 +6,7 @@ from itertools import chain, islice
 from typing import Any
 
 import apsw
-from msgspec import json
+from msgspec import Struct, json
 
 from nodes.core.follow_ons import FollowOns
 from nodes.core.heuristic import Resolution
@@ -14,7 +14,7 @@ from nodes.core.history.hash_chain import ChainHead
 from nodes.core.history.records import RECORDS_PAGE, Recovery, RegisteredFile
 from nodes.core.ledger import Account, Entry
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Kind
-from nodes.storage.columns import CheckpointRow, Columns, Row, Stored
+from nodes.storage.columns import CheckpointRow, Columns, Row
 from nodes.storage.gateway_changes import Session
 from nodes.storage.gateway_rows import DueRow
 from nodes.storage.gateway_tables import TABLES
@@ -35,7 +35,7 @@ _KEYS_PER_SELECT = (512, 64, 8, 1)
 _ROWS_PER_INSERT = (128, 16, 4, 2, 1)
 
 
-class Table(Columns[Stored]):
+class Table[Stored: Struct](Columns[Stored]):
     """A table with one ``record`` in each row."""
 
     def __init__(self, name: str, record: type[Stored], **renamed: str) -> None:

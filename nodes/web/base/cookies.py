@@ -96,7 +96,7 @@ def read_cookie(request: Request, tls: Tls, page: str) -> Cookie:
         proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
         proof.certificate = ssl.DER_cert_to_PEM_cert(proof.certificate).encode()
         verify_proof(proof, _statement(kind, content), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
-    except (ValueError, OverflowError, DecodeError):
+    except ValueError, OverflowError, DecodeError:
         raise Unauthenticated("log in first") from None
     return cookie
 

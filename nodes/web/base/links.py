@@ -63,11 +63,11 @@ class Link(NamedTuple):
         """The transfer without its amount, or None for a payment request."""
         return DirectTransfer(payment_id=self.payment_id, payee_account=self.payee) if self.is_transfer else None
 
-    def to_receipt(self, payment: Payment) -> "Link":
+    def to_receipt(self, payment: Payment) -> Link:
         """Return the page that shows another payment of the same payer, in the same session."""
         return Link(self.prefix, payee=payment.payee_account, payment_id=payment.payment_id)
 
-    def after_decline(self) -> "Link":
+    def after_decline(self) -> Link:
         """Return the link for another try at a transfer. It is the same in every tab, so only one of them pays."""
         return self._replace(payment_id=str(UUID(int=(UUID(self.payment_id).int + 1) % 2**128)))
 

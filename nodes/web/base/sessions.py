@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import Annotated, TypeVar
+from typing import Annotated
 from urllib.parse import urlencode
 
 from cachetools import LRUCache
@@ -67,7 +67,6 @@ MultiPartParser.spool_max_size = 0  # Never spool, because a confined console ha
 _CONFIRM_TIMEOUT_S = 1.0
 _BEFORE_REQUIRED_PASSKEY = "/security", "/activity", "/logout", cookies.APPROVAL_PATH
 
-_Response = TypeVar("_Response")
 
 _passkey_credential = ContextVar("passkey_credential", default="")
 """The passkey credential of the current request. It is not stored in `Session`, because all requests with the same
@@ -119,9 +118,9 @@ class Session(_Credentials):
         optional = (PASSKEY_CREDENTIAL_KEY, _passkey_credential.get()), (DEVICE_TOKEN_KEY, _device_token.get())
         return (*metadata, *((key, value) for key, value in optional if value))
 
-    async def call(
-        self, console: Console, request: UnaryRequest[_Response], timeout_s: float | None = None
-    ) -> _Response:
+    async def call[ResponseT](
+        self, console: Console, request: UnaryRequest[ResponseT], timeout_s: float | None = None
+    ) -> ResponseT:
         """Make a call like `Gateway.call`, as this user. Raises `ClientError`."""
         try:
             return await console.gateway.call(request, timeout_s, metadata=self.metadata)
@@ -129,11 +128,11 @@ class Session(_Credentials):
             self.has_ended = True  # so that an outage does not revive it
             raise
 
-    async def pages(
-        self, console: Console, request: PagedRequest[_Response], timeout_s: float | None = None
-    ) -> AsyncGenerator[_Response, None]:
+    async def pages[ResponseT](
+        self, console: Console, request: PagedRequest[ResponseT], timeout_s: float | None = None
+    ) -> AsyncGenerator[ResponseT]:
         """Yield each page of a list, with one `call` for each."""
-        following: PagedRequest[_Response] | None = request
+        following: PagedRequest[ResponseT] | None = request
         while following is not None:
             listed = await self.call(console, following, timeout_s)
             following = request_next_page(following, listed)
@@ -149,7 +148,7 @@ class Session(_Credentials):
         is_exempt = self.role in in_outage
         try:
             await self.call(console, request, _CONFIRM_TIMEOUT_S if is_exempt else deadlines.call_s)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             if not is_exempt:
                 raise
 
@@ -175,7 +174,7 @@ class Session(_Credentials):
             self.expires_at = max(
                 (each.expires_at.seconds for each in listed.sessions if each.is_current), default=0
             )
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             if clock.now_s() >= self.expires_at:
                 raise
         self.confirmed_s = time.monotonic()
@@ -213,9 +212,9 @@ def visitor_metadata(request: Request) -> Metadata:
     )
 
 
-async def call_as_visitor(
-    request: Request, console: Console, message: UnaryRequest[_Response], timeout_s: float | None = None
-) -> _Response:
+async def call_as_visitor[ResponseT](
+    request: Request, console: Console, message: UnaryRequest[ResponseT], timeout_s: float | None = None
+) -> ResponseT:
     """Make a short call like `Session.call`, for a browser that is not logged in. Raises `ClientError`.
 
     A crowd waits here, before the deadline starts, instead of exceeding the gateway's limits for one address.

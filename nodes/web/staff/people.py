@@ -40,7 +40,7 @@ async def load_drawers(console: Console, session: Session, user: str) -> dict[st
     try:
         query = cash_pb2.ListDrawersRequest(user=user)
         listed = await session.call(console, query)
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         return {}
     return {drawer.account: drawer for drawer in listed.drawers}
 
@@ -52,7 +52,7 @@ async def load_money(console: Console, session: Session, user: admin_pb2.User) -
     query = account_pb2.ListAccountsRequest(user=user.name)
     try:
         listed = await session.call(console, query)
-    except (Unavailable, OutcomeUnknown):  # A bank that hangs must not keep staff from securing the account.
+    except Unavailable, OutcomeUnknown:  # A bank that hangs must not keep staff from securing the account.
         listed = account_pb2.ListAccountsResponse()
     search = operator_pb2.SearchPaymentsRequest(user=user.name, page_size=_LATEST_PAYMENTS)
     found = await session.call(console, search)

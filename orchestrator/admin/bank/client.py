@@ -10,7 +10,6 @@ from interbank import retry
 from interbank.names import PeerKind, is_bank_name
 from interbank.tls import Tls, TlsFiles
 from nodes.common.errors import CommandError
-from nodes.rpc.calls import Response
 from nodes.security.certificate_store import RENEWED_NAME, CertificateStore
 from orchestrator.admin.connection import NodeConnection
 from orchestrator.config.paths import ClusterFolder
@@ -26,7 +25,9 @@ class BankClient(NodeConnection):
         super().__init__(address, tls)
         self._retry_for_s = retry_for_s
 
-    def _call(self, get_method: Callable[[], Callable[..., Response]], request: Any, **options: Any) -> Response:
+    def _call[Response](
+        self, get_method: Callable[[], Callable[..., Response]], request: Any, **options: Any
+    ) -> Response:
         attempt = partial(super()._call, get_method, request, **options)
         return Retrying(**retry.policy(self._retry_for_s))(attempt)
 

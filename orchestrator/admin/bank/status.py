@@ -63,7 +63,7 @@ def _ask_node(status: BankStatus, addresses: Sequence[str], tls: Tls) -> None:
         try:
             with NodeConnection(address, tls, peer=tls.identity) as client:
                 status.node = client.call(GetOwnStatusRequest()).status
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             continue
         except ClientError as error:
             problem = str(error)

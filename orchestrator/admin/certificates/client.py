@@ -17,7 +17,7 @@ from interbank.names import Identity, split_address
 from interbank.sanitize import escape_unprintable
 from interbank.tls import NO_REVOCATIONS, Tls, dial_blocking
 from interbank.v1 import certificate_pb2 as pb
-from nodes.rpc.calls import Response, UnaryRequest, find_method
+from nodes.rpc.calls import UnaryRequest, find_method
 from nodes.security.proofs import PROOF_HEADER, call_statement, prove, verify_proof
 from nodes.security.revocation_list import SignedList
 from orchestrator.admin.monitoring.deployment import web_url
@@ -74,7 +74,7 @@ class CertificateClient:
         """Install a certificate that was issued for the process's signing request."""
         self._call(pb.InstallCertificateRequest(certificate=certificate_pem(certificate)))
 
-    def _call(self, request: UnaryRequest[Response]) -> Response:
+    def _call[Response](self, request: UnaryRequest[Response]) -> Response:
         # gRPC has one status for a process that is down and for one that fails the handshake.
         try:
             socket.create_connection(split_address(self._address), _DEADLINES.connect_s).close()
@@ -116,7 +116,7 @@ class CertificateClient:
             raise _failure(str(response.json()["detail"]))
         except httpx.HTTPError as error:
             raise _failure(str(error) or type(error).__name__) from None
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise CallFailed("its response is invalid") from None
 
 

@@ -6,14 +6,11 @@ the file can also recompute the checksum.
 
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import DecodeError, Raw, Struct, json
 
 from nodes.common.errors import CommandError
 from nodes.common.files import atomic_write
-
-Content = TypeVar("Content", bound=Struct)
 
 _FORMAT = 1
 
@@ -33,7 +30,9 @@ def write_checked(path: Path, content: Struct, kind: str) -> str:
     return digest
 
 
-def read_checked(path: Path, schema: type[Content], kind: str, advice: str) -> tuple[Content, str]:
+def read_checked[Content: Struct](
+    path: Path, schema: type[Content], kind: str, advice: str
+) -> tuple[Content, str]:
     """Return a document and its checksum.
 
     Raises `CommandError` if the file is not a valid document of this ``kind``. If the file is unreadable, damaged

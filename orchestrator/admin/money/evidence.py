@@ -44,7 +44,7 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
         with suppress(NotFound), connect_gateway(config) as gateway:
             found = gateway.call(TracePaymentRequest(payment_id=name)).traces
             traces = {trace.initiator: trace for trace in found}
-    except (Unavailable, OutcomeUnknown):
+    except Unavailable, OutcomeUnknown:
         errors[GATEWAY] = NO_RESPONSE
     statuses: dict[str, str] = {}
     if traces:

@@ -54,7 +54,7 @@ def event_printer(output: str) -> Callable[[Mapping[str, Any]], None]:
 def _prefix(time: str, node: str) -> str:
     try:
         local_time = format_local(datetime.fromisoformat(time), "milliseconds")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         local_time = "---------- --:--:--.---"
     return f"{local_time} {click.style(node.ljust(10), fg=_NODE_COLORS[sum(node.encode()) % len(_NODE_COLORS)])}"
 

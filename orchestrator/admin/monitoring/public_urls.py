@@ -111,6 +111,6 @@ async def _connect(host: str, port: int, proxy: Proxy | None) -> tuple[asyncio.S
         if proxy:
             async with asyncio.timeout(_TIMEOUT_S / 2):
                 return await asyncio.open_connection(sock=await proxy.open_tunnel(host, port))
-    except (ProxyError, TimeoutError):
+    except ProxyError, TimeoutError:
         pass
     return await asyncio.open_connection(host, port, happy_eyeballs_delay=0.25)

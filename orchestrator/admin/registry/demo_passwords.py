@@ -52,7 +52,7 @@ def find_in_force(config: ClusterConfig, *, enabling: str = "") -> dict[str, str
                 user.name: passwords.get(user.password_digest, "") if user.is_enabled else ""
                 for user in database_at(config.database(GATEWAY)).read_users()
             }
-    except (CommandError, ConfigError):
+    except CommandError, ConfigError:
         return None
     if stored is None:
         return None

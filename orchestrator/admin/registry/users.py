@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from uuid import uuid4
 
 from interbank import OutcomeUnknown, Unavailable, retry
@@ -23,7 +23,6 @@ from orchestrator.config.topology import ClusterConfig
 _RETRY_FOR_S = 15.0
 """Longer than a takeover or a restart of the gateway."""
 
-_Response = TypeVar("_Response")
 Request = admin_pb2.AddUserRequest | admin_pb2.ChangeUserRequest
 
 
@@ -147,7 +146,7 @@ def has_served(config: ClusterConfig) -> bool:
     return any(config.folder.logs.rglob("has-served"))
 
 
-def confirm(call: Callable[[], _Response]) -> _Response:
+def confirm[Response](call: Callable[[], Response]) -> Response:
     """Retry an idempotent call until the gateway responds. Raises `interbank.ClientError`."""
     try:
         return retry.call_with_retries(call, _RETRY_FOR_S)

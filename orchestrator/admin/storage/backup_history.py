@@ -22,7 +22,7 @@ class BackupSummary(NamedTuple):
     size_bytes: int
 
     @classmethod
-    def of(cls, backup: Backup) -> "BackupSummary":
+    def of(cls, backup: Backup) -> BackupSummary:
         """Measure a backup. Raises OSError."""
         manifest, size_bytes = backup.manifest, 0
         for name in manifest.files:

@@ -174,7 +174,7 @@ def restore(**values: Any) -> None:
     recover.callback(bank=None, is_rehearsal=False, to_us=END_OF_BACKUP, **values)
 
 
-def read_options(values: dict[str, Any], *, is_rehearsal: bool = False) -> "RecoveryOptions":
+def read_options(values: dict[str, Any], *, is_rehearsal: bool = False) -> RecoveryOptions:
     """Convert the values of the command-line options. Raises `click.UsageError`."""
     from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
     from nodes.recovery.options import RecoveryOptions
@@ -205,7 +205,7 @@ def _announce(line: str) -> None:
     click.echo(escape_unprintable(line), err=True)
 
 
-def _confirm(plan: "RecoveryResult", *, yes: bool, accepts_loss: bool, is_rehearsal: bool) -> None:
+def _confirm(plan: RecoveryResult, *, yes: bool, accepts_loss: bool, is_rehearsal: bool) -> None:
     from orchestrator.backup.report import describe_end, describe_plan
 
     if is_rehearsal and not plan.losses:
@@ -229,7 +229,7 @@ def _confirm(plan: "RecoveryResult", *, yes: bool, accepts_loss: bool, is_rehear
 
 
 def print_recovery(
-    result: "RecoveryResult", output: str, *, dry_run: bool, is_rehearsal: bool = False, is_deployed: bool = False
+    result: RecoveryResult, output: str, *, dry_run: bool, is_rehearsal: bool = False, is_deployed: bool = False
 ) -> None:
     """Print what a recovery has done, and what the operator must still do."""
     from msgspec import to_builtins
@@ -244,7 +244,7 @@ def print_recovery(
 
 
 def _recover_bank(
-    ctx: click.Context, folder: ClusterFolder, bank: str, options: "RecoveryOptions", output: str
+    ctx: click.Context, folder: ClusterFolder, bank: str, options: RecoveryOptions, output: str
 ) -> None:
     from orchestrator.backup.recover_bank import recover_bank
     from orchestrator.config.cluster_yaml import load_config

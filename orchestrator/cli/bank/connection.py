@@ -48,14 +48,14 @@ def bank_options(command: Any) -> Any:
     return command
 
 
-def connect(**options: Any) -> "BankClient":
+def connect(**options: Any) -> BankClient:
     """Return the bank's connection to the gateway, given the values of `bank_options`."""
     from orchestrator.admin.bank.client import BankClient
 
     return BankClient(*find_gateway(**options))
 
 
-def find_gateway(*, folder: Path, bank: str | None, gateway: str | None) -> tuple[str, "Tls"]:
+def find_gateway(*, folder: Path, bank: str | None, gateway: str | None) -> tuple[str, Tls]:
     """Return the gateway's address and the bank's certificate, and adopt the cluster's deadlines."""
     from interbank.deadlines import scale_deadlines
     from nodes.common.durations import parse_duration

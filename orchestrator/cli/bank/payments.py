@@ -192,7 +192,7 @@ def bank_payments(
         _print(items, {"bank": status.bank}, output, dialect)
 
 
-def _ask_about_bank(gateway: "BankClient") -> "GetBankStatusResponse":
+def _ask_about_bank(gateway: BankClient) -> GetBankStatusResponse:
     """Return the bank's status, and adopt the cluster's time zone, which the bank's directory does not know."""
     from interbank.v1.member_bank_pb2 import GetBankStatusRequest
 
@@ -215,7 +215,7 @@ def _resolve_period(since: date | None, until: date | None) -> tuple[int, int]:
     return from_us, before_us
 
 
-def _print(items: Iterable["Item"], document: dict[str, object], output: str, dialect: Dialect) -> None:
+def _print(items: Iterable[Item], document: dict[str, object], output: str, dialect: Dialect) -> None:
     """Print the items once all have arrived, so that a failure cannot leave a list that looks complete."""
     from orchestrator.admin.bank.items import encode_csv, encode_json, encode_table
 

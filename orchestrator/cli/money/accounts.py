@@ -289,7 +289,7 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
         _order(gateway, VoidAuthorizationRequest(**fields), output)
 
 
-def _order(gateway: "AdminClient", request: Any, output: str) -> None:
+def _order(gateway: AdminClient, request: Any, output: str) -> None:
     """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
     from interbank import ClientError, IdempotencyConflict, retry
     from interbank.models import new_payment_id

@@ -120,7 +120,7 @@ def _parse(text: str | None, parse: Callable[[str, str], int], currency: str, op
 
 def _read_query(
     files: Iterable[Path], correct: str | None, reason: str | None, currency: str
-) -> "PreviewStatementRequest":
+) -> PreviewStatementRequest:
     from interbank.v1.bank_statement_pb2 import PreviewStatementRequest, StatementCorrection
     from nodes.bank_statements.transfers import parse_difference
     from nodes.bank_statements.upload import read_upload
@@ -139,7 +139,7 @@ def _read_query(
     return PreviewStatementRequest(statement=statement, correction=correction)
 
 
-def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn:
+def _refuse(refusal: StatementRefusal, output: str, currency: str) -> NoReturn:
     from interbank.v1.bank_statement_pb2 import StatementRefusalCode
 
     lines = [f"Error: nothing was imported: {refusal.message}"]
@@ -154,7 +154,7 @@ def _refuse(refusal: "StatementRefusal", output: str, currency: str) -> NoReturn
     sys.exit(FAILED)
 
 
-def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", currency: str) -> None:
+def _show_preview(preview: PreviewStatementResponse, groups: Transfers, currency: str) -> None:
     from nodes.bank_statements.transfers import describe_early, describe_payout_faults, describe_skipped
 
     if preview.starts_account:
@@ -172,7 +172,7 @@ def _show_preview(preview: "PreviewStatementResponse", groups: "Transfers", curr
 
 
 def _report(
-    before: "Transfers", after: "Transfers", missing: Iterable["BankTransfer"], output: str, currency: str
+    before: Transfers, after: Transfers, missing: Iterable[BankTransfer], output: str, currency: str
 ) -> None:
     earlier = {transfer.id for transfer in before.credited}
     credited = [transfer for transfer in after.credited if transfer.id not in earlier]
@@ -183,7 +183,7 @@ def _report(
     print_result(output, "\n".join(lines), **{name: list(map(_to_json, rows)) for name, rows in groups.items()})
 
 
-def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: int) -> "Transfers":
+def _import(gateway: AdminClient, request: ImportStatementRequest, count: int) -> Transfers:
     """Import a statement, and show meanwhile about how many of the ``count`` transfers that were due are done."""
     from interbank import ClientError
     from interbank.deadlines import deadlines
@@ -206,13 +206,13 @@ def _import(gateway: "AdminClient", request: "ImportStatementRequest", count: in
     return group_transfers(call.result().transfers)
 
 
-def _total(transfers: Iterable["BankTransfer"], currency: str) -> str:
+def _total(transfers: Iterable[BankTransfer], currency: str) -> str:
     from nodes.bank_statements.transfers import count_and_total
 
     return count_and_total((transfer.entry.amount_minor for transfer in transfers), currency)
 
 
-def _describe(transfer: "BankTransfer") -> str:
+def _describe(transfer: BankTransfer) -> str:
     """Return one line without the payer's name and text, because a daily job's output is kept in logs."""
     from nodes.bank_statements.transfers import describe_state
 
@@ -222,7 +222,7 @@ def _describe(transfer: "BankTransfer") -> str:
     return f"{subject}: {describe_state(transfer.state, transfer.reason)}"
 
 
-def _to_json(transfer: "BankTransfer") -> dict[str, Any]:
+def _to_json(transfer: BankTransfer) -> dict[str, Any]:
     from nodes.core.closed_loop.bank_transfers import State
 
     entry, fields = transfer.entry, ("booking_date", "amount_minor", "currency", "is_credit", "account")

@@ -167,8 +167,8 @@ def books(
 
 
 def _sign(
-    gateway: "AdminClient", report: "Report", actor: str, *, allow_unresolved: bool, is_confirmed: bool
-) -> "Report":
+    gateway: AdminClient, report: Report, actor: str, *, allow_unresolved: bool, is_confirmed: bool
+) -> Report:
     """Sign the figures of a report, and return the signed report."""
     from interbank.deadlines import deadlines
     from interbank.v1.reconciliation_pb2 import SignReconciliationRequest
@@ -200,7 +200,7 @@ def _sign(
     return replace(report, figures=gateway.call(request, deadlines.slow_call_s).reconciliation)
 
 
-def _find_window(gateway: "AdminClient", period: str, zone: tzinfo) -> "Window | None":
+def _find_window(gateway: AdminClient, period: str, zone: tzinfo) -> Window | None:
     from interbank.v1.settlement_pb2 import GetWindowRequest
     from nodes.presentation.reconciliation import month_of
     from orchestrator.admin.money.settlement import list_windows
@@ -217,7 +217,7 @@ def _find_window(gateway: "AdminClient", period: str, zone: tzinfo) -> "Window |
     )
 
 
-def _print_items(pages: "Iterable[ListReconciliationItemsResponse]", output: str, dialect: Dialect) -> None:
+def _print_items(pages: Iterable[ListReconciliationItemsResponse], output: str, dialect: Dialect) -> None:
     from nodes.presentation import reconciliation as words
     from orchestrator.admin.money.books import describe_items
 

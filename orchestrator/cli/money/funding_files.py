@@ -143,7 +143,7 @@ def _total(amounts_minor: Sequence[int], currency: str) -> str:
     return f"{format_money(sum(amounts_minor), currency)} in {count:,} {'row' if count == 1 else 'rows'}"
 
 
-def _preview(verb: str, plan: "Plan", currency: str) -> list[str]:
+def _preview(verb: str, plan: Plan, currency: str) -> list[str]:
     lines = [f"WARNING: {warning}" for warning in plan.warnings]
     if plan.earlier_minor:
         lines.append(f"completed earlier: {_total(plan.earlier_minor, currency)}")
@@ -158,7 +158,7 @@ def _preview(verb: str, plan: "Plan", currency: str) -> list[str]:
     return lines
 
 
-def _to_json(plan: "Plan", committed_minor: Sequence[int], declined: Sequence["FundingResult"]) -> dict[str, Any]:
+def _to_json(plan: Plan, committed_minor: Sequence[int], declined: Sequence[FundingResult]) -> dict[str, Any]:
     return {
         "planned_minor": sum(row.amount_minor for row in plan.rows),
         "committed_minor": sum(committed_minor),

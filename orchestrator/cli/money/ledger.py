@@ -278,7 +278,7 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
         _echo(_describe_trace(trace))
 
 
-def _describe_trace(trace: "PaymentTrace") -> list[str]:
+def _describe_trace(trace: PaymentTrace) -> list[str]:
     from interbank.v1.bank_pb2 import TransactionState
     from nodes.core.kinds import GATEWAY_ONLY
     from nodes.presentation.explain import describe_outcome, describe_transaction

@@ -22,9 +22,7 @@ _reason_option = click.option(
 )
 
 
-def confirm_recovery(
-    gateway: "AdminClient", bank: str, zone: ZoneInfo, *, is_confirmed: bool, may_ask: bool
-) -> str:
+def confirm_recovery(gateway: AdminClient, bank: str, zone: ZoneInfo, *, is_confirmed: bool, may_ask: bool) -> str:
     """Show what the first run after a recovery must confirm, and return the confirmation, or else "".
 
     Raises `CommandError` unless the operator confirms it.

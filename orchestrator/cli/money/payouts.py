@@ -149,8 +149,8 @@ def run_payouts(
 
 
 def _plan(
-    gateway: "AdminClient", query: "PreviewPayoutRunRequest", execution_date: str, actor: str, zone: ZoneInfo
-) -> "PayoutRun":
+    gateway: AdminClient, query: PreviewPayoutRunRequest, execution_date: str, actor: str, zone: ZoneInfo
+) -> PayoutRun:
     """Plan a run, and show its stored payouts, because exactly those will be carried out."""
     from interbank.deadlines import deadlines
     from interbank.v1.payout_pb2 import PAYOUT_LEFT_OUT_RUN_FULL, ListPayoutsRequest, PlanPayoutRunRequest
@@ -191,8 +191,8 @@ def _prepare(directory: Path) -> None:
 
 
 def _save(
-    gateway: "AdminClient",
-    run: "PayoutRun",
+    gateway: AdminClient,
+    run: PayoutRun,
     directory: Path,
     dialect: Dialect,
     *,

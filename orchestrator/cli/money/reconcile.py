@@ -81,7 +81,7 @@ def reconcile(
     require_known_banks(config, [bank])
     currency = config.currency
 
-    def confirm(found: "ReconcileResponse") -> None:
+    def confirm(found: ReconcileResponse) -> None:
         for line in ops.describe_plan(found, currency):
             click.echo(line, err=True)
         if not yes:

@@ -74,7 +74,7 @@ def mark_cash(
     _print(marked.transactions, output, ZoneInfo(config.time_zone))
 
 
-def _print(transactions: "Sequence[RescuedTransaction]", output: str, zone: ZoneInfo) -> None:
+def _print(transactions: Sequence[RescuedTransaction], output: str, zone: ZoneInfo) -> None:
     if output == "json":
         documents = [
             {name: getattr(transaction, name) for name in _FIELDS}

@@ -159,7 +159,7 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
     if path.suffix.lower() != ".csv":  # The rename would also replace cluster.yaml or /dev/stdout.
         raise click.BadParameter(f"must end in .csv, such as window-{number}.csv", param_hint="FILE")
 
-    def encode(gateway: "AdminClient") -> Iterator[bytes]:
+    def encode(gateway: AdminClient) -> Iterator[bytes]:
         writer = CsvWriter(ACCOUNT_COLUMNS, dialect, with_bom=True)
         for page in gateway.pages(ListWindowAccountsRequest(number=number), STATEMENT_TIMEOUT_S):
             yield "".join(writer.encode(accounts_to_rows(number, page))).encode()
@@ -353,7 +353,7 @@ def mark(*, entry_id: str, answer: str, reason: str, actor: str, output: str, fo
     print_result(output, text, id=transfer.id, bank=transfer.bank, marked_as=answer)
 
 
-def _confirm_closing(window: "Window") -> int:
+def _confirm_closing(window: Window) -> int:
     """Return the number of the open window once a person has agreed to close it, which cannot be undone."""
     from orchestrator.admin.money.settlement import describe_report
 
@@ -368,14 +368,14 @@ def _confirm_closing(window: "Window") -> int:
     return window.number
 
 
-def _connect(folder: ClusterFolder) -> "AdminClient":
+def _connect(folder: ClusterFolder) -> AdminClient:
     from orchestrator.admin.client import connect_gateway
     from orchestrator.config.cluster_yaml import load_config
 
     return connect_gateway(load_config(folder.config))
 
 
-def _print(window: "Window", output: str, balances: "Sequence[WindowBalance]" = (), **fields: object) -> None:
+def _print(window: Window, output: str, balances: Sequence[WindowBalance] = (), **fields: object) -> None:
     from nodes.presentation.settlement import report_to_json
     from orchestrator.admin.money.settlement import describe_balances, describe_report
 

@@ -692,7 +692,7 @@ def run(
     sys.exit(OK if result.is_passed else FAILED)
 
 
-def _validate_schedule_here(schedule: "Schedule", banks: tuple[str, ...]) -> None:
+def _validate_schedule_here(schedule: Schedule, banks: tuple[str, ...]) -> None:
     if set(schedule.banks) != set(banks):
         raise click.BadParameter(f"the schedule is for the banks {', '.join(schedule.banks)}: omit --here")
     if schedule.is_replicated:
@@ -701,7 +701,7 @@ def _validate_schedule_here(schedule: "Schedule", banks: tuple[str, ...]) -> Non
         raise click.BadParameter("kill-client needs the clients of a temporary cluster: omit --here")
 
 
-def _print_run(result: "RunResult", output: str, report: Path | None) -> None:
+def _print_run(result: RunResult, output: str, report: Path | None) -> None:
     if report is not None:
         result.write_report(report)
         click.echo(f"report: {report / 'index.html'}", err=True)

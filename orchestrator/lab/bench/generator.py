@@ -22,7 +22,7 @@ from enum import StrEnum
 from functools import partial
 from itertools import cycle, islice, permutations
 from multiprocessing.connection import Connection
-from typing import Self, TypeVar
+from typing import Self
 
 import grpc
 from uuid_utils import uuid7
@@ -43,7 +43,6 @@ _FAILED = "failed: "
 _CALL_TIMEOUT_S = 10.0
 _PAUSE_AFTER_ERROR_S = 0.05
 
-_Request = TypeVar("_Request")
 _Metadata = list[tuple[str, str]]
 
 
@@ -202,7 +201,7 @@ class LoadGenerator:
             raise CommandError(f"the load generator (process {self.pid}) does not respond")
         try:
             message: Samples | str = self._pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             message = "it exited unexpectedly"
         if isinstance(message, str):
             raise CommandError(f"the load generator failed: {message}")
@@ -276,7 +275,9 @@ class _Callers:
             return lambda: self._pay_on_stream(metadata, messages)
         return lambda: self._pay_singly(partial(self._pay_by_call, metadata), messages)
 
-    async def _pay_singly(self, pay: Callable[[_Request], Awaitable[str]], requests: Iterator[_Request]) -> None:
+    async def _pay_singly[Request](
+        self, pay: Callable[[Request], Awaitable[str]], requests: Iterator[Request]
+    ) -> None:
         async def pay_next() -> str:
             request, sent_s = next(requests), time.monotonic()
             outcome = await pay(request)

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Transfer
 from nodes.core.own_ledger.outbox import PAGE
@@ -25,8 +24,6 @@ from orchestrator.lab.conform.probe import (
     describe,
     expect_unchanged,
 )
-
-_Result = TypeVar("_Result")
 
 _THREADS = 8
 _ROUNDS = 24
@@ -358,11 +355,11 @@ def _restart_under_load(probe: Probe, customer: str, *others: Callable[[], objec
     return known, last
 
 
-def race(calls: Sequence[Callable[[], _Result]]) -> list[_Result]:
+def race[Result](calls: Sequence[Callable[[], Result]]) -> list[Result]:
     """Start all calls at the same moment in separate threads, and return their results."""
     barrier = threading.Barrier(len(calls))
 
-    def run(call: Callable[[], _Result]) -> _Result:
+    def run(call: Callable[[], Result]) -> Result:
         barrier.wait()
         return call()
 

@@ -64,10 +64,10 @@ class Case(NamedTuple):
     rule: str
     claim: str
     cause: str
-    run: Callable[["Probe"], None]
+    run: Callable[[Probe], None]
 
 
-def case(rule: str, claim: str, cause: str) -> Callable[[Callable[["Probe"], None]], Case]:
+def case(rule: str, claim: str, cause: str) -> Callable[[Callable[[Probe], None]], Case]:
     """Return a decorator that turns a function into a `Case` named after the function."""
     return lambda run: Case(run.__name__.replace("_", "-"), rule, claim, cause, run)
 

@@ -232,7 +232,7 @@ async def receive_event(request: Request) -> None:
     """Update an order even if its customer never returns. Duplicate and out-of-order events are harmless."""
     try:
         event = webhook.verify(await request.body(), dict(request.headers))
-    except (WebhookVerificationError, ValueError):
+    except WebhookVerificationError, ValueError:
         raise HTTPException(400) from None
     if event["type"].startswith(("payment_request.", "mandate.")):
         for order in sql("SELECT id FROM orders WHERE id = ?", event["data"]["metadata"].get("order")):

@@ -15,7 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from interbank import Client, MandateTerms, PaymentRequestView, PaymentView, Unavailable, new_payment_id
 from interbank.v1 import payment_pb2
@@ -37,8 +37,6 @@ _SHORT, _LONG = timedelta(seconds=1), timedelta(days=1)
 _PAUSE_S = 0.2
 _STAGGER_S = 0.02
 """About the time of one transaction, so that any call of a race can come first."""
-
-T = TypeVar("T")
 
 
 class CheckoutWorker(Worker):
@@ -178,7 +176,7 @@ class CheckoutWorker(Worker):
         call, told = self._send(call, send)
         return self._record(call, outcome=told.outcome, reason=told.reason, mandate_id=told.mandate_id)
 
-    def _send(self, call: CheckoutCall, send: Callable[[Client], T]) -> tuple[CheckoutCall, T]:
+    def _send[T](self, call: CheckoutCall, send: Callable[[Client], T]) -> tuple[CheckoutCall, T]:
         sent_s = self.history.now_s()
         response = self.retry(lambda: send(self._client_of(call.user)))
         return replace(call, sent_s=sent_s, ended_s=self.history.now_s(), reason=""), response

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from interbank import Client, ClientError
 from interbank.api_key_format import as_api_key
@@ -66,8 +66,6 @@ _COMMAND_TIMEOUT_S = 3 * TIMEOUT_S
 """Longer than a command's own waits, so that the command can report what it was waiting for."""
 _MAX_RESTARTS = 2
 """A node that restarts more often during one wait is in a crash loop."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,11 +190,11 @@ class ClusterHandle:
 
         return Deadline(has_progressed=has_progressed)
 
-    def poll(self, probe: Callable[[], T], until: Callable[[T], object] = bool) -> T:
+    def poll[T](self, probe: Callable[[], T], until: Callable[[T], object] = bool) -> T:
         """Call ``probe`` until its result satisfies ``until`` or a `deadline` expires; return the last result."""
         return poll(probe, until, deadline=self.deadline())
 
-    def retry(self, call: Callable[[], T]) -> T:
+    def retry[T](self, call: Callable[[], T]) -> T:
         """Repeat an idempotent call after each transient `ClientError`, until a `deadline` expires."""
         deadline = self.deadline()
         while True:
@@ -214,7 +212,7 @@ class ClusterHandle:
 
     # -- the `cluster` command ------------------------------------------------------
 
-    def spawn(self, *args: str, env: Mapping[str, str] | None = None, **options: Any) -> "subprocess.Popen[str]":
+    def spawn(self, *args: str, env: Mapping[str, str] | None = None, **options: Any) -> subprocess.Popen[str]:
         """Start a `cluster` command in the cluster's directory, passing ``options`` to `subprocess.Popen`.
 
         The command's environment contains the password in CLUSTER_PASSWORD, and the variables in ``env``.
@@ -234,7 +232,7 @@ class ClusterHandle:
         stdin: str = "",
         timeout_s: float = _COMMAND_TIMEOUT_S,
         env: Mapping[str, str] | None = None,
-    ) -> "subprocess.CompletedProcess[str]":
+    ) -> subprocess.CompletedProcess[str]:
         """Run a `cluster` command to completion and capture its output.
 
         Raises `CommandError` if the command outlasts a `Deadline` of ``timeout_s``, or if ``check`` is true and

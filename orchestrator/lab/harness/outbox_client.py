@@ -123,7 +123,7 @@ def _send_payments(cluster: ClusterHandle, outbox: Outbox, user: str, saver: thr
                     cluster.log_in(client, user)
                 is_logged_in = True
                 sender.deliver_all(until=threading.Event(), patience_s=_SEND_PATIENCE_S)
-            except (ClientError, DeliveryError):
+            except ClientError, DeliveryError:
                 is_logged_in = False
             time.sleep(_RETRY_INTERVAL_S)
 

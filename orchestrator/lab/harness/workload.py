@@ -22,7 +22,6 @@ from itertools import takewhile
 from operator import not_
 from pathlib import Path
 from random import Random
-from typing import TypeVar
 
 from interbank import Client, ClientError, NotFound, PaymentOrder, Rejected, Unauthenticated, new_payment_id
 from interbank.v1.settlement_pb2 import Window
@@ -41,7 +40,6 @@ _MAX_PENDING = 100
 _RETRY_INTERVAL_S = 0.02
 _CONFLICT_PROBABILITY = 0.01
 
-T = TypeVar("T")
 Connect = Callable[[str], Client]
 """Returns a client that is logged in as the given user."""
 
@@ -108,7 +106,7 @@ class Transaction:
     outcome: str = UNKNOWN
     reason: str = ""
 
-    def follow_on(self, kind: str, initiator: str, amount_minor: int) -> "Transaction":
+    def follow_on(self, kind: str, initiator: str, amount_minor: int) -> Transaction:
         """Return a new request that refers to this one."""
         payer, payee = (self.payer_account, self.payee_account)[:: -1 if kind == "refund" else 1]
         return Transaction(kind, new_payment_id(), initiator, payer, payee, amount_minor, self.payment_id)
@@ -221,7 +219,7 @@ class Worker:
         if client is not None:
             client.close()
 
-    def call(self, request: Callable[[Client], T]) -> T:
+    def call[T](self, request: Callable[[Client], T]) -> T:
         """Make a request in this worker's session, and log in first if there is none or it has ended."""
         if self._client is not None:
             with suppress(Unauthenticated):
@@ -230,7 +228,7 @@ class Worker:
         self._client = client = self._connect(self.user)
         return request(client)
 
-    def retry(self, request: Callable[[], T]) -> T:
+    def retry[T](self, request: Callable[[], T]) -> T:
         """Repeat an idempotent request until it has a response. Raises `Rejected`, and any error after `close`."""
         while True:
             try:

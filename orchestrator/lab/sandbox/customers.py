@@ -15,7 +15,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from http import HTTPStatus
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from typing import Annotated, Any, Literal, get_args
 from urllib.parse import quote
 from uuid import uuid4
 
@@ -63,7 +63,6 @@ _FLOAT_MINOR = 100_000_000
 _AMOUNT = re.compile(rb'"amount_minor"\s*:\s*"?([0-9]{1,16})')
 _LINK_SECRET = re.compile(r"[A-Za-z0-9_-]{43}")
 
-_Result = TypeVar("_Result")
 _hash_password = lru_cache(len(_PREDEFINED))(hash_password)
 
 
@@ -168,7 +167,7 @@ class Customers:
         if (room_minor := await self._read_room(self._banks[0])) is not None:
             self._float_minor = min(_FLOAT_MINOR, room_minor // 10)  # The tests' own customers need the rest.
         wanted = [NewCustomer(balance_minor="0" if reason else str(self._float_minor)) for reason in _PREDEFINED]
-        await asyncio.gather(wait_until_ready(), *map(self.add, _PREDEFINED.values(), wanted))
+        await asyncio.gather(wait_until_ready(), *map(self.add, _PREDEFINED.values(), wanted, strict=False))
         for reason in get_args(Decline):
             await self.make_decline(self.get_predefined(reason), reason)
 
@@ -328,8 +327,8 @@ class Customers:
             reason = pb.DeclineReason.Name(change.reason).removeprefix("DECLINE_REASON_").lower()
             raise Problem(422, "failed_precondition", f"the change to {customer.account} was declined: {reason}")
 
-    async def _operate(self, call: Callable[[AdminClient], _Result]) -> _Result:
-        def run() -> _Result:
+    async def _operate[Result](self, call: Callable[[AdminClient], Result]) -> Result:
+        def run() -> Result:
             with connect_gateway(self._sandbox.config) as gateway:
                 return self._sandbox.cluster.retry(partial(call, gateway))
 

@@ -238,7 +238,7 @@ def _watch(folder: ClusterFolder, options: SandboxOptions) -> Callable[[], bool]
     return has_ended
 
 
-def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> "Sandbox":
+def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> Sandbox:
     """Start the cluster, and return once the gateway has issued the shop's key. Other nodes may take longer."""
     from orchestrator.config.cluster_yaml import load_config
     from orchestrator.supervisor.lifecycle.up import join_or_start, prepare
@@ -260,7 +260,7 @@ def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> "Sandbox":
 
 
 async def _serve(
-    sandbox: "Sandbox",
+    sandbox: Sandbox,
     listener: socket.socket,
     options: SandboxOptions,
     on_ready: Callable[[Details], None],

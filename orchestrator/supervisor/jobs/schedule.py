@@ -95,7 +95,7 @@ class JobRunner:
     async def run(
         self,
         is_cluster_ready: Callable[[], bool],
-        runners: Mapping[str, "JobRunner"] = {},
+        runners: Mapping[str, JobRunner] = {},
         may_run: Callable[[str], bool] = lambda _: True,
     ) -> None:
         """Run the job whenever it is due, until the task is cancelled. ``runners`` maps the names of all jobs.

@@ -164,7 +164,7 @@ def measure_rate(histories: Sequence[History], settings: Settings) -> Iterator[F
 class _Readers:
     """Callers who page through their histories without a pause. They do not decode the pages, to spare the CPU."""
 
-    def __init__(self, stub: "payment_pb2_grpc.PaymentServiceAsyncStub", tokens: Sequence[str]) -> None:
+    def __init__(self, stub: payment_pb2_grpc.PaymentServiceAsyncStub, tokens: Sequence[str]) -> None:
         self.pages = 0
         self._stub, self._tokens = stub, tokens
         self._is_reading = False

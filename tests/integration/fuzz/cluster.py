@@ -391,7 +391,7 @@ async def _call_unary(handler: Any, content: bytes, context: FakeContext) -> Non
             handler.response_serializer(*context.responses)
         else:
             await handler.unary_stream(content, context)
-    except (grpc.aio.AbortError, _CallerLeft):
+    except grpc.aio.AbortError, _CallerLeft:
         assert context.status is not None
 
 

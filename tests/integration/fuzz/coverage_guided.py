@@ -1,4 +1,4 @@
-"""Let atheris search for new paths through the fuzz targets: ``make fuzz-guided`` (needs Python 3.11 to 3.13).
+"""Let atheris search for new paths through the fuzz targets: ``make fuzz-guided`` (needs Python 3.14).
 
 Each target is a separate process driven by libFuzzer, which keeps inputs that reach new code, and mutates them
 further. A finding ends its target, and leaves the input in a file ``crash-...`` in the current folder.

@@ -62,7 +62,7 @@ async def respond(
 ) -> tuple[int, bytes]:
     """Take the place of `ProviderClient._request`. One document serves for every URL."""
     document = dict.fromkeys(("issuer", "authorization_endpoint", "token_endpoint", "jwks_uri"), PROVIDER.issuer)
-    token = jwt.encode(_claims(form["code"], time.time()), _PRIVATE_KEY, "ES256") if form else ""
+    token = jwt.encode(_claims(form["code"], time.time()), jwt.Key.load(_PRIVATE_KEY, "ES256")) if form else ""
     return 200, json.dumps({**document, "keys": [_JWK], "id_token": token}).encode()
 
 

@@ -47,7 +47,7 @@ class Payers:
         # A copy, because the payers keep adding outcomes.
         return sum(outcome == pb.OUTCOME_COMMITTED for _, outcome in self.outcomes.copy().values())
 
-    def __enter__(self) -> "Payers":
+    def __enter__(self) -> Payers:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -176,7 +176,7 @@ async def pay_until_known(client, payment) -> PaymentResult:
         while True:
             try:
                 return await client.send(payment)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 await asyncio.sleep(0.1)
 
 

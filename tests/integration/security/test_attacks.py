@@ -94,7 +94,7 @@ def old_tls(target: AttackTarget) -> CallResult:
     try:
         with target.tls_socket("gateway", context):
             return CallResult(CODE.OK, "", [])
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return CallResult(CODE.UNAVAILABLE, "", [])
 
 

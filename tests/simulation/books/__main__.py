@@ -84,7 +84,7 @@ def _play(kind: str, seed: int, days: int, postgres: Postgres | None) -> Counter
     with TemporaryDirectory(dir=SCRATCH_PARENT) as folder:
         try:
             return _KINDS[kind].play(seed, days, Path(folder), postgres)
-        except (Exception, pytest.fail.Exception):
+        except Exception, pytest.fail.Exception:
             print(traceback.format_exc(), file=sys.stderr, flush=True)
             return None
 

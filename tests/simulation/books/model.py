@@ -203,7 +203,7 @@ class Records:
             return None if may_repeat or is_partial or straddles_start else True
         return None if is_old and self.balance_minor == before_minor else False
 
-    def keep_timely(self, latest: "Records", credited_ids: set[str], moment_us: int) -> bool:
+    def keep_timely(self, latest: Records, credited_ids: set[str], moment_us: int) -> bool:
         """Add what survives of ``latest`` in a step back. Return whether it shows that the account had started."""
         answers = {key: [it for it in row.answers if it[0] < moment_us] for key, row in latest.rows.items()}
         answered = [row for key, row in latest.rows.items() if answers[key]]

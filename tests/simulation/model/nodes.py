@@ -40,7 +40,7 @@ class Message(NamedTuple):
 
     sender: str
     to: str
-    content: "Prepare | DecisionMessage | Vote | Opening | InquiryMessage"
+    content: Prepare | DecisionMessage | Vote | Opening | InquiryMessage
 
 
 class Opening(NamedTuple):
@@ -59,7 +59,7 @@ class Event(NamedTuple):
     """An event other than a message: ``what`` happens, and which payment or bank it is about."""
 
     what: str
-    about: "Transaction | str | None" = None
+    about: Transaction | str | None = None
 
 
 class GatewayState(NamedTuple):

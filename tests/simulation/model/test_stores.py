@@ -70,7 +70,7 @@ def attempt(connection: apsw.Connection | None, write, *what) -> bool:
     """Write, and return whether the store accepted it."""
     try:
         finish(write(*what))
-    except (apsw.ConstraintError, ConstraintError):
+    except apsw.ConstraintError, ConstraintError:
         if connection is not None and connection.in_transaction:
             connection.execute("ROLLBACK")
         return False

@@ -73,7 +73,7 @@ class _Vfs(apsw.VFS):
         self._filesystem.operations.append(Operation("delete", name))
         self._filesystem.files.pop(name, None)
 
-    def xOpen(self, name: Any, _flags: list[int]) -> "_File":
+    def xOpen(self, name: Any, _flags: list[int]) -> _File:
         path = name.filename() if isinstance(name, apsw.URIFilename) else name
         return _File(self._filesystem, path or "a nameless file")
 

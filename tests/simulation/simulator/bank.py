@@ -22,7 +22,7 @@ from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.wire.codec import head_to_proto, key_to_proto
 from tests.simulation.simulator.network import GATEWAY, USERS, Message
 from tests.simulation.simulator.oracle import require
-from tests.simulation.simulator.process import Process, Result, finish
+from tests.simulation.simulator.process import Process, finish
 from tests.simulation.simulator.streams import TransactCall
 from tests.support.credentials import COMMIT_LOG_KEY
 
@@ -68,7 +68,7 @@ class Bank(Process):
 
     query_type = Query
 
-    def __init__(self, state: BankState, store: SqliteBankStore, world: "World") -> None:
+    def __init__(self, state: BankState, store: SqliteBankStore, world: World) -> None:
         super().__init__(state.participant.bank, world)
         self.state, self.store = state, store
         self.clock = world.clocks.start(self.name)
@@ -150,7 +150,7 @@ class Bank(Process):
 
     # -- readers ----------------------------------------------------------------
 
-    def query_first(
+    def query_first[Result](
         self, run: Callable[[BankState], Coroutine[Any, Any, Result]], reply: Callable[[Result], None]
     ) -> None:
         """Like `query`, but at once if no step is suspended, as if the queued events had arrived later."""

@@ -47,7 +47,7 @@ class BankBatchChecks(NamedTuple):
     events: list[bank_batch.Received | bank_batch.StreamOpened]
     answers: list[bank_batch.Response]
     now_us: int
-    world: "World"
+    world: World
 
     @property
     def prepares(self) -> list[Prepare]:

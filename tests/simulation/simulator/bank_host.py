@@ -35,7 +35,7 @@ from tests.simulation.simulator.oracle import (
     read_journal,
     require,
 )
-from tests.simulation.simulator.process import Result, finish, open_store, suspend
+from tests.simulation.simulator.process import finish, open_store, suspend
 from tests.simulation.simulator.world import EMPTY_IMAGES, World
 
 EMPTY = EMPTY_IMAGES[RECOVERING]
@@ -139,7 +139,7 @@ class BankHost:
             require(is_own, "I34 a rebuild reveals only the bank's own transactions, without memos", decision)
         return page
 
-    async def _read(self, function: Callable[[GatewayState], Awaitable[Result]]) -> Result:
+    async def _read[Result](self, function: Callable[[GatewayState], Awaitable[Result]]) -> Result:
         """Run a query at the gateway's leader, and repeat it at each successor until one responds."""
         results: list[Result] = []
         asked = None
@@ -265,7 +265,7 @@ class BankHost:
 async def _serve(query: HistoryQuery, state: GatewayState) -> HistoryPage | None:
     """Answer with the real `ReadHistory`. Return None if the bank has to try again."""
 
-    def run(function: Callable[[GatewayState], Result]) -> Result:
+    def run[Result](function: Callable[[GatewayState], Result]) -> Result:
         return function(state)
 
     engine = SimpleNamespace(query=run, read=run, divergence=SimpleNamespace(gateway_error=""))

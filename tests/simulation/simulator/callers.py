@@ -21,7 +21,7 @@ _ODD_USERS = [DOLLAR_USER, "nobody"]
 class Callers:
     """All clients that call the gateway from their own programs."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self._requested: dict[IdempotencyKey, Transaction] = {}
         self._answered: set[IdempotencyKey] = set()
         """Payments with a final answer."""

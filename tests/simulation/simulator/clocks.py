@@ -24,7 +24,7 @@ HOUR_US = 3600 * 1_000_000
 class Clocks:
     """The clocks of one world. Unless it ``has_faults``, they are trusted without a check."""
 
-    def __init__(self, world: "World", *, has_faults: bool) -> None:
+    def __init__(self, world: World, *, has_faults: bool) -> None:
         self.has_faults = has_faults
         self.errors_us: dict[str, int] = {}
         self.slept_us = 0
@@ -69,7 +69,7 @@ class Clocks:
                 sample = self._sample(gateway.engine.clock.wall_us())
                 bank.clock.evidence.compare_with_gateway(sample, bank.clock.read())
 
-    def ask(self, gateway: "Gateway", name: str) -> None:
+    def ask(self, gateway: Gateway, name: str) -> None:
         """Give the gateway a sample of a bank's clock."""
         bank, error_us = self._world.banks[name], self.errors_us.get(name, 0)
         jump_us = bank.clock.evidence.jump_us(bank.clock.wall_us(), bank.clock.monotonic_us()) if bank else 0
@@ -85,7 +85,7 @@ class Clocks:
 class ClockChecks:
     """What the gateway could know about the clocks when a batch began."""
 
-    def __init__(self, gateway: "Gateway", clocks: Clocks) -> None:
+    def __init__(self, gateway: Gateway, clocks: Clocks) -> None:
         sampled = gateway.sampled_errors_us
         self._in_flight: set[IdempotencyKey] = {*gateway.coordinator.in_flight}
         self._wrong = {bank for bank, error_us in sampled.items() if error_us}

@@ -42,7 +42,7 @@ class _Version(NamedTuple):
 class Server:
     """A primary. After a failover it is down, or else stale: it still responds, but has no standby."""
 
-    def __init__(self, node: str, disk: Disk, world: "World") -> None:
+    def __init__(self, node: str, disk: Disk, world: World) -> None:
         self.node, self.disk, self.store = node, disk, open_store(node, disk)
         self.lease = Lease("", "", 0)
         self.last_sequence = self.watermark = 0
@@ -86,7 +86,7 @@ class Server:
         self._unreplicated.append(_Version(image, self.lease, self.last_sequence, self.watermark))
         return await statement()
 
-    def promote_standby(self, spare: Disk | None) -> "Server":
+    def promote_standby(self, spare: Disk | None) -> Server:
         """Return the new primary, which gets the disk. This one goes down, or stays up on a ``spare`` disk."""
         disk = self.disk
         newest = _Version(disk.connection.serialize("main"), self.lease, self.last_sequence, self.watermark)

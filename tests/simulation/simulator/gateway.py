@@ -85,7 +85,7 @@ class StateBefore(NamedTuple):
 class Engine(PaymentEngine):
     """The real engine. The process holds its queue, and the schedule decides when it takes a step."""
 
-    def __init__(self, gateway: "Gateway", world: "World") -> None:
+    def __init__(self, gateway: Gateway, world: World) -> None:
         counters: Any = SimpleNamespace(committed=0, declined=0)
         super().__init__(gateway.state, counters, record=_record_nothing, report=lambda _: None, proofs=PROOFS)
         self.clock = world.clocks.start(GATEWAY)
@@ -164,7 +164,7 @@ class Gateway(Process):
 
     query_type = gateway_batch.Query
 
-    def __init__(self, state: GatewayState, store: SqliteGatewayStore, world: "World") -> None:
+    def __init__(self, state: GatewayState, store: SqliteGatewayStore, world: World) -> None:
         super().__init__(GATEWAY, world)
         self.state, self.store = state, store
         self.coordinator = self.state.coordinator

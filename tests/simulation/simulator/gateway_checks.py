@@ -50,7 +50,7 @@ class GatewayBatchChecks(NamedTuple):
     before: StateBefore
     events: list[gateway_batch.Event]
     result: gateway_batch.BatchResult
-    world: "World"
+    world: World
 
     def check(self) -> None:
         """Run all checks, and record the decisions."""

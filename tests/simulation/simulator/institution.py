@@ -33,7 +33,7 @@ class SimulatedLedger(MemoryLedger):
         """The accounts whose transfers are refused for a reason of the institution's own."""
         self._stride = stride
 
-    def copy(self) -> "SimulatedLedger":
+    def copy(self) -> SimulatedLedger:
         """Return a backup."""
         return deepcopy(self, {id(self.lock): self.lock, **{id(each): each for each in self.applied}})
 
@@ -55,7 +55,7 @@ class SimulatedLedger(MemoryLedger):
 class OpenCall:
     """A call that may still take effect, or whose answer has not arrived."""
 
-    caller: "OwnLedgerBank | None"
+    caller: OwnLedgerBank | None
     """None once the node has given up on it."""
     call: Call
     result: list[Any] = field(default_factory=list)
@@ -65,7 +65,7 @@ class OpenCall:
 class Institution:
     """The ledger of ``bank``."""
 
-    def __init__(self, bank: str, opening_minor: int, world: "World") -> None:
+    def __init__(self, bank: str, opening_minor: int, world: World) -> None:
         self.bank = bank
         self.ledger = SimulatedLedger(opening_minor, world.rngs["ledger stride"].choice((1, 3)))
         self.checks = LedgerChecks(bank, world)
@@ -82,7 +82,7 @@ class Institution:
         self._new: list[OpenCall] = []
         self._world = world
 
-    def begin(self, caller: "OwnLedgerBank", call: Call) -> None:
+    def begin(self, caller: OwnLedgerBank, call: Call) -> None:
         """Receive a call."""
         self._world.trace("call", self.bank, call)
         self.calls.append(OpenCall(caller, call))

@@ -135,7 +135,7 @@ def check_liveness(world: World) -> None:
     _check(world, (*SAFETY, *LIVENESS))
 
 
-def _check(world: World, invariants: "tuple[Invariant, ...]") -> None:
+def _check(world: World, invariants: tuple[Invariant, ...]) -> None:
     decisions = {decision.transaction.key: decision for decision in read_decisions(world.disks[GATEWAY])}
     banks = {name: read_ledger(world.disks[name]) for name in BANKS}
     outbox = {saved[:2]: saved for saved in read_outbox(world.disks[OUTBOX])}

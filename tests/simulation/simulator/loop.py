@@ -50,21 +50,21 @@ class Loop(asyncio.AbstractEventLoop):
             with suppress(Exception):
                 self.run_ready()
 
-    def _end_task(self, task: "asyncio.Task[Any]") -> None:
+    def _end_task(self, task: asyncio.Task[Any]) -> None:
         del self._tasks[task]
         if not task.cancelled() and not isinstance(task.exception(), ConnectionError | FailedPrecondition):
             task.result()
 
     # -- what asyncio calls -----------------------------------------------------
 
-    def create_task(self, coro: Any, **_: Any) -> "asyncio.Task[Any]":
+    def create_task(self, coro: Any, **_: Any) -> asyncio.Task[Any]:
         """Start a task at the next `run_ready`."""
         task = asyncio.Task(coro, loop=self)
         self._tasks[task] = None
         task.add_done_callback(self._end_task)
         return task
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         """Return a future of this loop."""
         return asyncio.Future(loop=self)
 

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 class Observer:
     """What was observed so far."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.requested: dict[Transaction, None] = {}
         """All requested payments, in order."""
         self.started: set[IdempotencyKey] = set()
@@ -244,7 +244,7 @@ class Observer:
         self._sent_last[user] = transaction
         try:
             yield
-        except (NotStarted, Unauthenticated, TlsError):
+        except NotStarted, Unauthenticated, TlsError:
             if not had_left:
                 self._sent.remove(transaction)
             raise

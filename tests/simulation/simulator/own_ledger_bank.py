@@ -21,7 +21,7 @@ from tests.simulation.simulator.bank import Bank
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.oracle import read_holds, read_journal, require
 from tests.simulation.simulator.own_ledger_checks import CallChecks, check_balances
-from tests.simulation.simulator.process import Result, finish, suspend
+from tests.simulation.simulator.process import finish, suspend
 
 if TYPE_CHECKING:
     from tests.simulation.simulator.institution import Institution
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _ROUNDS_MAX = 200
 
 
-def vary_constants(world: "World") -> None:
+def vary_constants(world: World) -> None:
     """Make the limits of the real code tiny in some worlds, and give it the world's clock and random numbers."""
     page = world.rngs["PAGE"].choice((outbox.PAGE, outbox.PAGE, 2, 3))
     for module in (outbox, own_ledger, reconciliation):
@@ -49,7 +49,7 @@ def vary_constants(world: "World") -> None:
 class OwnLedgerBank(Bank):
     """Also makes calls of the institution's ledger, and sends late votes. It can crash before any of those."""
 
-    def __init__(self, state: BankState, store: SqliteBankStore, world: "World") -> None:
+    def __init__(self, state: BankState, store: SqliteBankStore, world: World) -> None:
         super().__init__(state, store, world)
         assert state.own_ledger is not None
         self.participant = state.own_ledger
@@ -93,7 +93,7 @@ class OwnLedgerBank(Bank):
 class Reconciliation:
     """The real `reconcile`, for which this stands in for the engine and the connector. It waits at every call."""
 
-    def __init__(self, bank: Any, institution: "Institution", *, correct: bool) -> None:
+    def __init__(self, bank: Any, institution: Institution, *, correct: bool) -> None:
         self._bank, self._institution, self._correct = bank, institution, correct
         if correct:
             institution.checks.disturb()
@@ -133,7 +133,7 @@ class Reconciliation:
         self._has_stopped_node = True
         return False
 
-    async def query(self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
+    async def query[Result](self, function: Callable[[BankState], Awaitable[Result]]) -> Result:
         """Run a function between two batches."""
         results: list[Result] = []
         self._bank.query(function, results.append)
@@ -159,7 +159,7 @@ class Reconciliation:
         return self._institution.ledger.accounts(names)
 
 
-def check_restored_node(institution: "Institution", disk: Disk, now_us: int) -> None:
+def check_restored_node(institution: Institution, disk: Disk, now_us: int) -> None:
     """Start the node from its old copy, after the schedule. The ledger must come to agree with that copy."""
     disk.restore(institution.node_backup)
     state = finish(bank_batch.load_state(institution.bank, SqliteBankStore(disk.connection), "restored"))

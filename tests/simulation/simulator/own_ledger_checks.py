@@ -61,7 +61,7 @@ def _read_reference(transfer: Transfer) -> tuple[AttemptKey | None, str]:
 class LedgerChecks:
     """The checks of what happens in one institution's ledger, and the evidence about it."""
 
-    def __init__(self, bank: str, world: "World") -> None:
+    def __init__(self, bank: str, world: World) -> None:
         self.disturbances = 0
         """The number of restores, corrections and breaches of the contract."""
         self.may_stop = False
@@ -112,14 +112,12 @@ class LedgerChecks:
         is_payer_due = transaction.payer_bank == self._bank and transaction.kind not in _DEBITED
         return [transaction.payer] * is_payer_due + [transaction.payee] * (transaction.payee_bank == self._bank)
 
-    def check_content(self, transfer: Transfer, ledger: "SimulatedLedger") -> None:
+    def check_content(self, transfer: Transfer, ledger: SimulatedLedger) -> None:
         """Check a transfer that has reached the ledger."""
         first, _ = ledger.answered.get(transfer.id, (transfer, None))
         require(first == transfer, "I28 an id always has the same content", (first, transfer))
 
-    def answered(
-        self, transfer: Transfer, refusal: str | None, ledger: "SimulatedLedger", *, is_late: bool
-    ) -> None:
+    def answered(self, transfer: Transfer, refusal: str | None, ledger: SimulatedLedger, *, is_late: bool) -> None:
         """Check and record the first answer for a transfer. It ``is_late`` if no leader waits for it."""
         attempt, step = _read_reference(transfer)
         is_own = transfer.debit not in USERS and transfer.credit not in USERS and step != "hold"
@@ -135,7 +133,7 @@ class LedgerChecks:
         elif not (refusal or self.disturbances):
             self._check_ending(transfer, attempt, ledger)
 
-    def _check_ending(self, transfer: Transfer, attempt: AttemptKey, ledger: "SimulatedLedger") -> None:
+    def _check_ending(self, transfer: Transfer, attempt: AttemptKey, ledger: SimulatedLedger) -> None:
         transaction, decided = self.prepares[attempt].transaction, self._world.observer.decided
         decision = decided.get(attempt.key)
         is_committed = decision is not None and decision.is_committed and decision.epoch == attempt.epoch
@@ -157,7 +155,7 @@ class LedgerChecks:
 class CallChecks:
     """The checks of one process: when it calls the ledger, and that it forgets no attempt which waits."""
 
-    def __init__(self, bank: "OwnLedgerBank", world: "World") -> None:
+    def __init__(self, bank: OwnLedgerBank, world: World) -> None:
         self.was_stopped = False
         self.rows: dict[str, Row] = {}
         """The unanswered rows before the batch."""
@@ -298,7 +296,7 @@ class OwnLedgerBatchChecks(BankBatchChecks):
     __slots__ = ()
 
     @property
-    def _node(self) -> "OwnLedgerBank":
+    def _node(self) -> OwnLedgerBank:
         return cast("OwnLedgerBank", self.bank)
 
     @property
@@ -371,7 +369,7 @@ class OwnLedgerBatchChecks(BankBatchChecks):
 
 def check_balances(
     bank: str,
-    ledger: "SimulatedLedger",
+    ledger: SimulatedLedger,
     committed: Sequence[tuple[Transaction | Entry, str, str]],
     holds: Iterable[Hold] = (),
 ) -> None:

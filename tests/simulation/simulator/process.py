@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from inspect import getmembers, iscoroutinefunction
 from types import coroutine
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from nodes.storage.interface import BankStore, GatewayStore
 from nodes.storage.sqlite.bank import SqliteBankStore
@@ -20,7 +20,6 @@ from tests.simulation.simulator.network import GATEWAY
 if TYPE_CHECKING:
     from tests.simulation.simulator.world import World
 
-Result = TypeVar("Result")
 
 ASYNC_METHODS = {name for each in (GatewayStore, BankStore) for name, _ in getmembers(each, iscoroutinefunction)}
 _READ_FACTOR = 0.25
@@ -29,7 +28,7 @@ ALWAYS_SUSPENDS = 1 / _READ_FACTOR
 """The suspension rate at which reads always suspend too."""
 
 
-def finish(step: Coroutine[Any, Any, Result]) -> Result:
+def finish[Result](step: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine to its end, with nothing happening while it is suspended."""
     try:
         while True:
@@ -47,7 +46,7 @@ def open_store(node: str, disk: Disk) -> Any:
 class SuspendingStore:
     """Wraps a store. Each call may suspend before it has any effect, and again after it has had its effect."""
 
-    def __init__(self, store: object, world: "World") -> None:
+    def __init__(self, store: object, world: World) -> None:
         self._store = store
         self._world = world
 
@@ -59,7 +58,9 @@ class SuspendingStore:
         )
         return partial(self._call, name, method) if may_suspend else method
 
-    async def _call(self, name: str, method: Callable[..., Awaitable[Result]], *arguments: object) -> Result:
+    async def _call[Result](
+        self, name: str, method: Callable[..., Awaitable[Result]], *arguments: object
+    ) -> Result:
         world = self._world
         chance = world.suspension_rate * (1 if name == "commit" else _READ_FACTOR)
         if world.happens("suspensions", chance):
@@ -71,7 +72,7 @@ class SuspendingStore:
 
 
 @coroutine
-def suspend(where: str) -> Generator[str, None, None]:
+def suspend(where: str) -> Generator[str]:
     """Hand control back to the schedule."""
     yield where
 
@@ -81,7 +82,7 @@ class Process(ABC):
 
     query_type: Callable[..., object]
 
-    def __init__(self, name: str, world: "World") -> None:
+    def __init__(self, name: str, world: World) -> None:
         self.name = name
         self.inbox: list[Any] = []
         self.step: Coroutine[str, None, None] | None = None
@@ -104,7 +105,7 @@ class Process(ABC):
         """Queue an event, in place of the real engine's `BatchQueue`."""
         self.inbox.append(event)
 
-    def query(self, run: Callable[[Any], Awaitable[Result]], reply: Callable[[Result], None]) -> None:
+    def query[Result](self, run: Callable[[Any], Awaitable[Result]], reply: Callable[[Result], None]) -> None:
         """Queue a function that runs between two batches. ``reply`` gets its result after the fence."""
         results: list[Result] = []
 

@@ -29,7 +29,7 @@ LEASE_MS = 1500
 class Replica:
     """One replica: a follower, a candidate that is starting a term, or a leader, which may be deposed."""
 
-    def __init__(self, name: str, replicas: "ReplicaSet", world: "World") -> None:
+    def __init__(self, name: str, replicas: ReplicaSet, world: World) -> None:
         self.name = name
         self.server = replicas.primary
         self.campaign: Coroutine[str, None, None] | None = None
@@ -96,7 +96,7 @@ class Replica:
 class ReplicaSet:
     """The replicas of one node, and their database."""
 
-    def __init__(self, node: str, world: "World") -> None:
+    def __init__(self, node: str, world: World) -> None:
         self.node = node
         self.primary = Server(node, world.disks[node], world)
         self.members = [Replica(f"{node}-{number}", self, world) for number in (1, 2)]

@@ -48,7 +48,7 @@ _VETOES = {
 class GatewayRuleChecks:
     """The checks of one epoch. ``started`` has the undecided transactions whose prepares were sent."""
 
-    def __init__(self, coordinator: Coordinator, world: "World") -> None:
+    def __init__(self, coordinator: Coordinator, world: World) -> None:
         self.started: dict[IdempotencyKey, Transaction] = {}
         self._coordinator = coordinator
         self._world = world
@@ -255,7 +255,7 @@ class GatewayRuleChecks:
 class BankRuleChecks:
     """The checks of one batch, which began with ``held``, and with at least ``length`` entries in the journal."""
 
-    def __init__(self, bank: str, held: Mapping[IdempotencyKey, Hold], length: int, world: "World") -> None:
+    def __init__(self, bank: str, held: Mapping[IdempotencyKey, Hold], length: int, world: World) -> None:
         self._bank = bank
         self._held = held
         self._has_own_ledger = bank in world.institutions

@@ -6,7 +6,6 @@ Each function reads a whole list of committed records, oldest first, and keeps n
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -14,8 +13,6 @@ from nodes.core.ledger import AccountStatus, Entry, Hold
 from nodes.core.models import Decision, Kind, Reason, Transaction
 from tests.simulation.simulator import checkout_rules
 from tests.simulation.simulator.checkout_rules import Records
-
-_Record = TypeVar("_Record", bound=Transaction | Entry | Hold)
 
 BETWEEN_CUSTOMERS = Kind.PAYMENT, Kind.REFUND, Kind.CAPTURE, Kind.CHARGE
 MOVE_MONEY = *BETWEEN_CUSTOMERS, Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.SETTLEMENT, Kind.OPEN
@@ -104,7 +101,7 @@ def _find_payment_objections(follow_on: Transaction | Hold, records: Records, no
     return found
 
 
-def list_open(records: Sequence[_Record]) -> list[_Record]:
+def list_open[Record: Transaction | Entry | Hold](records: Sequence[Record]) -> list[Record]:
     """Return the authorizations that nothing has ended."""
     ended = {each.reference for each in records if each.kind in ENDED}
     return [each for each in records if each.kind == Kind.AUTHORIZATION and each.key not in ended]

@@ -59,7 +59,7 @@ _EXISTING_FILE = Path(__file__)
 class DiskOutbox(Outbox):
     """The real outbox, on a simulated disk."""
 
-    def __init__(self, disk: Disk, world: "World") -> None:
+    def __init__(self, disk: Disk, world: World) -> None:
         super().__init__(_EXISTING_FILE, *[lambda: world.now_ms / 1000] * 2)
         self._disk = disk
 
@@ -79,7 +79,7 @@ class UnlockedSender(OutboxSender):
 class RetryBudget(Event):
     """Decides how long a shell keeps trying, as the schedule wants it."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         super().__init__()
         self._world = world
 
@@ -100,7 +100,7 @@ class Shell(Client):
 
     api_key_id = ""
 
-    def __init__(self, user: str, world: "World") -> None:
+    def __init__(self, user: str, world: World) -> None:
         # No connection to a gateway is opened: only the methods below are called.
         self.user = user
         self.is_killed = False

@@ -51,7 +51,7 @@ class BankAtBarrier(NamedTuple):
 class SnapshotChecks:
     """Records barriers and responses, and checks each finished snapshot. ``taken`` counts the complete ones."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.taken = 0
         self._decided: dict[SnapshotId, int] = {}
         """The number of decisions when each barrier was sent."""

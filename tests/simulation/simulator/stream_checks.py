@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class StreamChecks:
     """The checks of one epoch."""
 
-    def __init__(self, gateway: "Gateway", disk: Disk) -> None:
+    def __init__(self, gateway: Gateway, disk: Disk) -> None:
         self._gateway, self._disk = gateway, disk
         self._unsent: dict[str, set[DecisionMessage]] = {bank: set() for bank in BANKS}
         self._unanswered: dict[str, list[AttemptKey]] = {}

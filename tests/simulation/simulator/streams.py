@@ -35,14 +35,14 @@ _SEVERAL = 3
 class Frame(NamedTuple):
     """The body of a message of a real stream. Without ``content``, it opens the call or ends one direction."""
 
-    call: "TransactCall"
+    call: TransactCall
     content: Any = None
 
 
 class TransactCall:
     """Stands in for gRPC: the channel and the call at the gateway, and the context of that call at the bank."""
 
-    def __init__(self, bank: str, epoch: int, number: int, world: "World") -> None:
+    def __init__(self, bank: str, epoch: int, number: int, world: World) -> None:
         self.epoch = epoch
         self.is_cut = False
         """Whether the gateway's end is gone. Requests that are in transit may still arrive."""
@@ -85,7 +85,7 @@ class TransactCall:
         """Provide the stub's Transact."""
         return self._start
 
-    def _start(self, metadata: Sequence[tuple[str, str]]) -> "TransactCall":
+    def _start(self, metadata: Sequence[tuple[str, str]]) -> TransactCall:
         self._metadata = metadata
         self.send("open")
         return self
@@ -141,7 +141,7 @@ class TransactCall:
 class StreamConnection(BankConnection):
     """The real connection, except that the schedule decides when it dials."""
 
-    def __init__(self, bank: str, engine: PaymentEngine, world: "World") -> None:
+    def __init__(self, bank: str, engine: PaymentEngine, world: World) -> None:
         super().__init__(bank, cast(Any, None), engine, _NO_LOG, token_keys=tuple, epoch=engine.epoch)
         self._world = world
         self._calls: list[TransactCall] = []
@@ -218,7 +218,7 @@ class StreamConnection(BankConnection):
 class BareConnection:
     """Sends batches as messages of their own, which nothing numbers, acknowledges or refuses."""
 
-    def __init__(self, bank: str, engine: PaymentEngine, world: "World") -> None:
+    def __init__(self, bank: str, engine: PaymentEngine, world: World) -> None:
         self.is_connected = False
         self._bank, self._engine, self._world = bank, engine, world
         self._delayed: list[DecisionMessage] = []

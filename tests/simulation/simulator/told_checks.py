@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class ToldChecks:
     """The checks, and their evidence."""
 
-    def __init__(self, world: "World") -> None:
+    def __init__(self, world: World) -> None:
         self.aborts: set[AttemptKey] = set()
         """The transactions that a deposed gateway has reported to a bank as aborted."""
         self._world = world

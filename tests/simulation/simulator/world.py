@@ -402,7 +402,7 @@ class World:
         try:
             process.work()
             self.disks[node].disarm()
-        except (Killed, LeaseLost):
+        except Killed, LeaseLost:
             self.end_process(process)
         if self.has_streams:
             self.loop.run_ready()

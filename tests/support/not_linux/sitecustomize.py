@@ -22,8 +22,7 @@ for owner, names in _LINUX_ONLY.items():
             delattr(owner, name)
             if name in getattr(owner, "__all__", ()):
                 owner.__all__.remove(name)
-if sys.version_info >= (3, 13):
-    os.process_cpu_count = os.cpu_count  # Linux's version calls sched_getaffinity, and thread pools call it.
+os.process_cpu_count = os.cpu_count  # Linux's version calls sched_getaffinity, and thread pools call it.
 
 
 def _refuse(event, arguments):

@@ -144,7 +144,7 @@ class AccountService(account_pb2_grpc.AccountServiceServicer):
                     after = start[0] if name == start[1] else ""
                     balances = (await connections[name].list_balances(after, remaining)).balances
                     remaining -= len(balances)
-            except (KeyError, ConnectionError):  # a bank has no connection until it has registered
+            except KeyError, ConnectionError:  # a bank has no connection until it has registered
                 page.unavailable_banks.append(name)
                 continue
             page.accounts.extend(each for each in balances if request.status in (0, each.status))

@@ -121,7 +121,7 @@ class Item(NamedTuple):
             return may_retry(self.transfer, self.outcome)
         return self.state is State.MATCHED
 
-    def updated(self, transfer: BankTransfer, outcome: Decision | None) -> "Item":
+    def updated(self, transfer: BankTransfer, outcome: Decision | None) -> Item:
         """Return the item with another version of its transfer, or with another outcome."""
         return self._replace(transfer=transfer, outcome=outcome, state=state_of(transfer, outcome))
 
@@ -529,9 +529,7 @@ async def find_recalled(engine: PaymentEngine, reversal: BankTransfer) -> list[I
     return await engine.read(read) if is_recall else []
 
 
-async def page_open_items(
-    engine: PaymentEngine, after: tuple[str, str] = ("", "")
-) -> AsyncGenerator[list[Item], None]:
+async def page_open_items(engine: PaymentEngine, after: tuple[str, str] = ("", "")) -> AsyncGenerator[list[Item]]:
     """Yield the open transfers after a booking date and an ID, oldest first. Some may have been credited."""
 
     async def read(start: tuple[str, str], state: ReadState) -> list[Item]:

@@ -50,17 +50,17 @@ class Series:
         self._number = int.from_bytes(self.first_id[_PREFIX_BYTES:])
 
     @classmethod
-    def of_row_id(cls, row_id: str) -> "Series":
+    def of_row_id(cls, row_id: str) -> Series:
         """Return the series of a row ID."""
         return cls(file_payment_id("", row_id, _ROW_ID_FIRST_NUMBER))
 
     @classmethod
-    def of_account(cls, account: str, kind: Kind, key: str) -> "Series":
+    def of_account(cls, account: str, kind: Kind, key: str) -> Series:
         """Return the series of an account's rows without row IDs. ``key`` is the batch's key, as a payment ID."""
         return cls(file_payment_id(account, f"{kind.name} {key}", 0))
 
     @classmethod
-    def of_payout(cls, payout_id: str, kind: Kind = Kind.WITHDRAWAL) -> "Series":
+    def of_payout(cls, payout_id: str, kind: Kind = Kind.WITHDRAWAL) -> Series:
         """Return the series of a payout's withdrawal, or of the deposit that puts it back.
 
         The two share their prefix, so load them separately.
@@ -70,7 +70,7 @@ class Series:
         return series
 
     @classmethod
-    def of_write_off(cls, row_id: str) -> "Series":
+    def of_write_off(cls, row_id: str) -> Series:
         """Return the series of a hand-in's write-off. The two share their prefix, so load them separately."""
         series = cls(format_payment_id(first_write_off_id(cls.of_row_id(row_id).first_id)))
         series.last_id = series.first_id[:-2] + b"\xff\xff"

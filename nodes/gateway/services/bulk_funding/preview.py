@@ -159,7 +159,7 @@ async def read_bank(engine: PaymentEngine, bank: str, users: Sequence[str]) -> t
         if facts.has_own_ledger:
             raise FailedPrecondition(f"{bank} has its own ledger: remove its rows, and enter them there")
         funds = await _read_funds(connection, users)
-    except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+    except KeyError, ConnectionError:  # A bank has no connection until it has registered.
         raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
     return funds, facts.ceiling_room_minor if facts.HasField("ceiling_room_minor") else None
 

@@ -49,7 +49,7 @@ async def list_drawers(engine: PaymentEngine, name: str = "") -> pb.ListDrawersR
             drawer = await engine.read(partial(_read_records, user, bank))
             try:
                 balances = (await engine.banks.connections[bank].get_balances(user.name)).balances
-            except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+            except KeyError, ConnectionError:  # A bank has no connection until it has registered.
                 unavailable.add(bank)
                 continue
             if balances and balances[0].status != ACCOUNT_STATUS_CLOSED:

@@ -328,7 +328,7 @@ def _decode_imported(encoded: bytes) -> Endpoint:
     try:
         endpoint = msgspec.json.decode(encoded, type=Endpoint)
         pb.Grant.FromString(endpoint.grant)
-    except (msgspec.DecodeError, DecodeError, UnicodeError, RecursionError):
+    except msgspec.DecodeError, DecodeError, UnicodeError, RecursionError:
         raise invalid_fields(("endpoints", "must contain encoded webhook endpoints")) from None
     _validate(endpoint, "endpoints")
     return replace(endpoint, provisional=Provisional.FROM_API, known_truncations=0)

@@ -66,7 +66,7 @@ class MailConnection:
             return refusal_of_recipient(error.code, error.message)
         except aiosmtplib.SMTPDataError as error:
             return Refusal(error.code)
-        except (aiosmtplib.SMTPException, OSError):
+        except aiosmtplib.SMTPException, OSError:
             self.close()
             return Refusal(0)
         return None

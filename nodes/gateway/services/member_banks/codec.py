@@ -126,6 +126,6 @@ def provider_from_proto(message: pb.DeclaredProvider) -> Provider:
 def _is_bundle(text: str) -> bool:
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=text)
-    except (ssl.SSLError, TypeError, ValueError):
+    except ssl.SSLError, TypeError, ValueError:
         return False
     return "PRIVATE KEY" not in text  # it would be in the hash chain for good

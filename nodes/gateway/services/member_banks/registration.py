@@ -89,7 +89,7 @@ class BankRegistrationService(registry_pb2_grpc.RegistryServiceServicer):
         try:
             query: HistoryQuery = _decode_query(request.query)
             validate_keys(query.held if isinstance(query, FindOutcomes) else ())
-        except (DecodeError, ProtocolError, RecursionError, UnicodeError):
+        except DecodeError, ProtocolError, RecursionError, UnicodeError:
             raise invalid_fields(("query", "must be a valid query for at most one page")) from None
         if error := self._engine.divergence.gateway_error:
             raise Unavailable(f"the gateway cannot provide a history, because {error}")

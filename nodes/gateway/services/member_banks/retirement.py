@@ -113,7 +113,7 @@ class Retirement:
                         if balance.posted_minor
                     ]
                     after = page[-1].account.partition("@")[0]
-        except (KeyError, ConnectionError, TimeoutError):  # A bank has no connection until it has registered.
+        except KeyError, ConnectionError, TimeoutError:  # A bank has no connection until it has registered.
             text = f"{self._bank} has not reported its customers' balances: start or recover it, or {advice}"
             return [] if self._request.leave_balances else [Obstacle(code="balances_unknown", text=text)]
         return _list_obstacle("balances", "accounts that are not empty", funded, f"empty them, or {advice}")

@@ -376,7 +376,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         validate_justification(request.reason)
         try:
             await self._resolve(request, key)
-        except (NotFound, FailedPrecondition, Unavailable):
+        except NotFound, FailedPrecondition, Unavailable:
             # Only afterwards, so that the later of two concurrent requests also succeeds.
             recorded = await self._engine.query(lambda state: state.store.resolutions())
             requested = key, request.commit, request.actor, request.reason

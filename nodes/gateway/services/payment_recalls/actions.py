@@ -25,7 +25,7 @@ async def _find(request: pb.ConfirmPaymentRecallRequest, engine: PaymentEngine) 
 async def _is_returned(request: pb.ConfirmPaymentRecallRequest, scope: Scope) -> bool:
     try:
         return (await _find(request, scope.engine)).recall.state is RecallState.RETURNED
-    except (InvalidArgument, NotFound):  # The request is refused later, after the operator's passkey.
+    except InvalidArgument, NotFound:  # The request is refused later, after the operator's passkey.
         return False
 
 

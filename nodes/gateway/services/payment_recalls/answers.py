@@ -151,7 +151,7 @@ class Answers:
             return True
         try:
             return not (await self._engine.banks.connections[bank].get_balances(recall.payee)).has_own_ledger
-        except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+        except KeyError, ConnectionError:  # A bank has no connection until it has registered.
             raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
 
     async def _change(

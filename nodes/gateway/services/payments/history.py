@@ -10,7 +10,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import crc32
 from collections.abc import Awaitable, Callable, MutableSequence, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -45,7 +45,6 @@ _Condition = Callable[[Decision], bool]
 _Search = Callable[[GatewayStore, range, int], Awaitable[Found]]
 """Takes the sequences to search and a limit, like `nodes.storage.search.reader.search`."""
 _Choose = Callable[[GatewayStore, Sequence[Decision]], Awaitable[list[Decision]]]
-_Filter = TypeVar("_Filter", bound=Message)
 
 
 class _PageRequest(Protocol):
@@ -177,7 +176,7 @@ def remember_filter(token: str, where: Message) -> str:
     return token and f"{token}{_FILTER_MARK}{encoded}"
 
 
-def resume_filter(token: str, given: _Filter, field: str = "page_token") -> _Filter:
+def resume_filter[Filter: Message](token: str, given: Filter, field: str = "page_token") -> Filter:
     """Return the conditions stored in a page token, or ``given`` if the token stores none.
 
     Raises `InvalidArgument` if the token is malformed, or if its conditions conflict with ``given``.
@@ -188,7 +187,7 @@ def resume_filter(token: str, given: _Filter, field: str = "page_token") -> _Fil
     try:
         decoded = urlsafe_b64decode(encoded + "==")
         remembered = type(given).FromString(decoded.removeprefix(_tag(given)))
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         raise _invalid_token(field) from None
     if not decoded.startswith(_tag(given)):
         raise _invalid_token(field)

@@ -65,11 +65,11 @@ class Selector(NamedTuple):
         payment_id, initiator = key
         return payment_id == self.payment_id and self.initiator in ("", initiator)
 
-    def scoped_to(self, user: str) -> "Selector":
+    def scoped_to(self, user: str) -> Selector:
         """Restrict a bare payment ID without a payer to what ``user`` ordered, unless that is `BY_OPERATOR`."""
         return self if self.initiator or self.payer or user == BY_OPERATOR else self._replace(initiator=user)
 
-    def paid_by(self, field: str, payer: str) -> "Selector":
+    def paid_by(self, field: str, payer: str) -> Selector:
         """Return this selector restricted to ``payer``, the value of the request's ``field``.
 
         An empty ``payer`` matches any payer. Raises `InvalidArgument` if it is not a valid user name.

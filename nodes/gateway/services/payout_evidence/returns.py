@@ -41,7 +41,7 @@ class _Debits:
         self._of_lost_runs.sort(key=lambda debit: -debit.amount_minor)
 
     @classmethod
-    async def read(cls, payouts: Sequence[Payout], state: ReadState) -> "_Debits":
+    async def read(cls, payouts: Sequence[Payout], state: ReadState) -> _Debits:
         """Read the debits that may concern some payouts of one bank."""
         tables, bank = state.store.tables, payouts[0].bank
         named = [it for it in await tables.bank_transfers.read_payout_problems(bank) if not it.is_credit]

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from interbank.names import fold_user, is_user_name
 from interbank.v1 import payout_pb2 as pb
@@ -28,17 +27,15 @@ _RUNS_PER_RESPONSE = 50
 _ID = re.compile("[0-9a-f]{24}")
 _RUNS_TOKEN = re.compile(f"([0-9]{{1,18}})/({_ID.pattern})")
 
-_Row = TypeVar("_Row")
 
-
-async def read_pages(
+async def read_pages[Row](
     engine: PaymentEngine,
-    method_of: Callable[[PayoutReader], Callable[[str, int], Awaitable[list[_Row]]]],
-    key_of: Callable[[_Row], str],
-) -> list[_Row]:
+    method_of: Callable[[PayoutReader], Callable[[str, int], Awaitable[list[Row]]]],
+    key_of: Callable[[Row], str],
+) -> list[Row]:
     """Return all rows of a reader's method that accepts ``after`` and ``limit``."""
 
-    async def read(after: str, state: ReadState) -> list[_Row]:
+    async def read(after: str, state: ReadState) -> list[Row]:
         return await method_of(state.store.tables.payouts)(after, _ROWS_PER_READ)
 
     rows = page = await engine.read(partial(read, ""))

@@ -130,7 +130,7 @@ async def read_balances(engine: PaymentEngine, payouts: Iterable[Payout]) -> dic
             responses = await asyncio.gather(
                 *(bank.get_balances(payout.user) for bank, payout in zip(connections, page, strict=True))
             )
-        except (KeyError, ConnectionError):  # A bank has no connection until it has registered.
+        except KeyError, ConnectionError:  # A bank has no connection until it has registered.
             raise Unavailable("a payout's bank is unavailable", retry_after_s=RETRY_AFTER_S) from None
         for payout, response in zip(page, responses, strict=True):
             if response.balances and response.balances[0].status != ACCOUNT_STATUS_CLOSED:

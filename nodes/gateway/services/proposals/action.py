@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -20,9 +20,6 @@ from nodes.gateway.services.proposals.premises import Premises
 from nodes.rpc.context import Context, peer_host
 from nodes.rpc.errors import Aborted, FailedPrecondition, ResourceExhausted, Unavailable
 from nodes.rpc.interceptors.base import Call
-
-Request = TypeVar("Request", bound=Message)
-_Method = TypeVar("_Method")
 
 Detail = tuple[str, str]
 """The label and the text of one effect of a request."""
@@ -121,7 +118,7 @@ async def _no_premises(*_: object) -> Premises:
 
 
 @dataclass(frozen=True)
-class Action(Generic[Request]):
+class Action[Request: Message]:
     """What the gate needs to know about one RPC. Every function may raise `RpcError` to refuse the request.
 
     The functions receive the copy of an operator's request that a proposal stores, with the operator as ``actor``.
@@ -195,10 +192,10 @@ class Row(NamedTuple):
     method: Callable[[Message, Context], Awaitable[Message]]
 
 
-def runs(action: Action[Any]) -> Callable[[_Method], _Method]:
+def runs[Method](action: Action[Any]) -> Callable[[Method], Method]:
     """Return the decorator for the servicer's method that carries out ``action``."""
 
-    def mark(method: _Method) -> _Method:
+    def mark(method: Method) -> Method:
         vars(method)["action"] = action
         return method
 

@@ -23,7 +23,7 @@ from google.protobuf.message import Message
 
 from interbank.v1 import access_pb2
 from nodes.core.roles import Role
-from nodes.gateway.services.proposals.action import Action, Request, Scope
+from nodes.gateway.services.proposals.action import Action, Scope
 from nodes.rpc.context import Caller
 from nodes.rpc.interceptors.base import Call, Interceptor, MethodHandler, Proceed, find_method
 
@@ -51,7 +51,7 @@ def is_operators_session(caller: Caller) -> bool:
     return caller.principal is not None and caller.principal.role == Role.OPERATOR
 
 
-async def decide(action: Action[Request], request: Request, scope: Scope) -> Verdict:
+async def decide[Request: Message](action: Action[Request], request: Request, scope: Scope) -> Verdict:
     """Return what happens to a call of an operator's session. Raises `RpcError`, such as `PasskeyRequired`."""
     caller, registry = scope.call.authenticated_caller, scope.access.registry
     assert caller.principal is not None
@@ -80,9 +80,9 @@ class ApprovalGate(Interceptor):
 
     async def intercept_service(
         self,
-        continuation: Callable[[grpc.HandlerCallDetails], Awaitable["MethodHandler | None"]],
+        continuation: Callable[[grpc.HandlerCallDetails], Awaitable[MethodHandler | None]],
         handler_call_details: grpc.HandlerCallDetails,
-    ) -> "MethodHandler | None":
+    ) -> MethodHandler | None:
         """Wrap only the methods that may need approval, so that payments incur no overhead."""
         inner = await continuation(handler_call_details)
         if inner is None or not may_need_approval(handler_call_details.method):

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -39,8 +39,6 @@ from nodes.rpc.context import Caller, Principal
 from nodes.rpc.interceptors.base import find_method
 from nodes.storage.gateway_changes import GatewayChanges, ProposalRow, RowChange
 from nodes.storage.gateway_tables import PROPOSAL
-
-T = TypeVar("T")
 
 LIFETIME_S = 24 * 3600
 """The seconds for which a proposal waits for approval, and for which it remains listed after it has ended."""
@@ -176,7 +174,7 @@ class ProposalStore:
         self._is_loaded = False
         registry.before_change.append(self._cancel_outdated)
 
-    async def query(self, function: Callable[[GatewayState], Awaitable[T]]) -> T:
+    async def query[T](self, function: Callable[[GatewayState], Awaitable[T]]) -> T:
         """Run ``function`` in an engine query, on current proposals, and store its changes even if it raises."""
 
         async def run(state: GatewayState) -> T:
@@ -289,7 +287,7 @@ class ProposalStore:
         for row in await state.store.tables.proposals():
             try:
                 found.append(await self._unseal(row, state))
-            except (InvalidTag, ValueError):  # The row was altered, or the key has been rotated.
+            except InvalidTag, ValueError:  # The row was altered, or the key has been rotated.
                 self._unsaved.add(row.id)
         for held in sorted(found, key=lambda held: held.proposal.proposed_at.ToMicroseconds()):
             self.held[held.proposal.id] = held

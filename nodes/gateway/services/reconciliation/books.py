@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from dataclasses import dataclass
 from datetime import date, datetime, time, tzinfo
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -50,8 +50,6 @@ _STEP_MERCHANTS = 100
 _STEP_ACCOUNTS = 2000
 _STEP_PAYOUTS = 250
 _STEP_WINDOWS = 100
-
-_T = TypeVar("_T")
 
 
 class Cut(NamedTuple):
@@ -169,7 +167,7 @@ class Books:
     """The IDs of the credits that staff have repaid only after the close."""
 
     @classmethod
-    async def open(cls, engine: PaymentEngine, cut: Cut) -> "Books":
+    async def open(cls, engine: PaymentEngine, cut: Cut) -> Books:
         """Ask the bank for its total, and read what decides the facts of the entries and the deposits."""
         if (total_minor := await read_closing_total(engine, cut.window, cut.bank)) is None:
             raise FailedPrecondition(
@@ -271,9 +269,9 @@ class Books:
             position = await self.engine.read(partial(read, position))
         return sums
 
-    async def _list_entries(
-        self, list_step: Callable[[BooksReader, str, Position, Position], Awaitable[list[_T]]]
-    ) -> list[_T]:
+    async def _list_entries[T](
+        self, list_step: Callable[[BooksReader, str, Position, Position], Awaitable[list[T]]]
+    ) -> list[T]:
         """Return what a method of the reader finds in all steps of the bank's entries up to the cut."""
 
         async def read(before: Position, state: ReadState) -> Position:
@@ -281,7 +279,7 @@ class Books:
             found.extend(await list_step(state.store.books, self.cut.bank, first, before))
             return first
 
-        found, position = list[_T](), (self.cut.last_booking_date, AFTER_ALL_ENTRIES[0])
+        found, position = list[T](), (self.cut.last_booking_date, AFTER_ALL_ENTRIES[0])
         while position != BEFORE_ALL_ENTRIES:
             position = await self.engine.read(partial(read, position))
         return found
@@ -389,7 +387,7 @@ class Books:
                 if f"{user}@{bank}" not in known_minor:
                     found = await self.engine.banks.connections[bank].get_balances(user)
                     known_minor[f"{user}@{bank}"] = found.opening_minor
-        except (KeyError, ConnectionError):
+        except KeyError, ConnectionError:
             raise Unavailable(
                 f"{bank} is unavailable; retry when it is back", retry_after_s=RETRY_AFTER_S
             ) from None

@@ -287,7 +287,7 @@ async def _list_payout_differences(books: Books, line: Line) -> list[pb.Reconcil
 
 
 def _describe_payout(
-    books: Books, kind: "pb.ReconciliationItemKind.ValueType", payout: Payout, at_us: int
+    books: Books, kind: pb.ReconciliationItemKind.ValueType, payout: Payout, at_us: int
 ) -> pb.ReconciliationItem:
     day = local_day(at_us, books.cut.time_zone).isoformat()
     return pb.ReconciliationItem(kind=kind, date=day, account=payout.account, note=end_to_end_id(payout.id))
@@ -299,7 +299,7 @@ def _describe_payout(
 async def _list_debts(books: Books, line: Line) -> list[pb.ReconciliationItem]:
     """Return the unsettled debts or the settled ones, whichever belong to a line, and what is in transit."""
 
-    def describe(kind: "pb.ReconciliationItemKind.ValueType", debt: Debt) -> pb.ReconciliationItem:
+    def describe(kind: pb.ReconciliationItemKind.ValueType, debt: Debt) -> pb.ReconciliationItem:
         [other], note = debt.banks - {debts.bank}, f"Window {debt.window}"
         return pb.ReconciliationItem(kind=kind, amount_minor=debts.owed_minor(debt), name=other, note=note)
 
@@ -385,6 +385,6 @@ def _describe_figures(
 
 
 def _of_account(
-    books: Books, kind: "pb.ReconciliationItemKind.ValueType", user: str, amount_minor: int
+    books: Books, kind: pb.ReconciliationItemKind.ValueType, user: str, amount_minor: int
 ) -> pb.ReconciliationItem:
     return pb.ReconciliationItem(kind=kind, account=f"{user}@{books.cut.bank}", amount_minor=amount_minor)

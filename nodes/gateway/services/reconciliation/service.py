@@ -62,7 +62,7 @@ class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceService
         if signed := await self._read_signed(bank, request.window):
             try:
                 _, present = await self._add_up(bank, request.window, signed)
-            except (Unavailable, FailedPrecondition, NotFound):  # The bank is down, or has been retired.
+            except Unavailable, FailedPrecondition, NotFound:  # The bank is down, or has been retired.
                 signed.is_comparison_unavailable = True
             else:
                 if amounts_of(present) != amounts_of(signed):

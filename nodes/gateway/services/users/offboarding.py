@@ -122,7 +122,7 @@ class _Departure:
         if exclusion := await explain_exclusion(self.request, self.shown, state, is_listed=self.is_listed):
             raise FailedPrecondition(exclusion)
 
-    async def attempt(self, step: Callable[["_Departure"], Awaitable[None]]) -> bool:
+    async def attempt(self, step: Callable[[_Departure], Awaitable[None]]) -> bool:
         """Take a step, and return whether the departure goes on. An `RpcError` ends it, and is kept."""
         try:
             with after_first_commit() if self.is_begun else nullcontext():

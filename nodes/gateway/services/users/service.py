@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
-from typing import TypeVar
 
 from cachetools import LRUCache
 from msgspec.structs import replace
@@ -84,8 +83,6 @@ from nodes.storage.gateway_tables import save_payouts
 from nodes.storage.registry_change import changed_display_names
 from nodes.storage.registry_tables import USERS_NOTE, RegistryWrites
 
-Result = TypeVar("Result")
-
 _SEARCH_MAX = 200
 _LAST_NAME = "~"
 """A string that sorts after every valid user name."""
@@ -111,7 +108,7 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
         self._previewed = LRUCache[str, dict[str, rules.Merchant | None]](_DRY_RUNS_MAX)
         """The merchants that the pages of a dry run would have changed so far, by the digest of its file."""
 
-    async def _query(self, function: Callable[[GatewayState], Awaitable[Result]]) -> Result:
+    async def _query[Result](self, function: Callable[[GatewayState], Awaitable[Result]]) -> Result:
         try:
             return await self._engine.query(function)
         except RegistryError as error:

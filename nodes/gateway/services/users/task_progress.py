@@ -128,7 +128,7 @@ async def read_balances(engine: PaymentEngine, name: str, bank: str) -> GetBalan
     """Ask a bank for a user's balance. Raises `Unavailable`."""
     try:
         return await engine.banks.connections[bank].get_balances(name)
-    except (KeyError, ConnectionError):  # a bank has no connection until it has registered
+    except KeyError, ConnectionError:  # a bank has no connection until it has registered
         raise Unavailable(f"{bank} is unavailable", retry_after_s=RETRY_AFTER_S) from None
 
 

@@ -59,7 +59,7 @@ async def read_view(
 ) -> WatchTillResponse:
     """Return what a seller may see now, and make ``watch`` expect its next change. Raises `ClientError`."""
 
-    async def follow() -> AsyncGenerator[WatchTillResponse, None]:
+    async def follow() -> AsyncGenerator[WatchTillResponse]:
         with console.gateway.stream(query, metadata=caller.metadata) as stream:
             async for view in stream:
                 yield view
@@ -121,7 +121,7 @@ class _Position(NamedTuple):
         is_valid = all(map(is_payment_id, (position.request_id, position.last_paid_id or position.request_id)))
         return position if is_valid else cls(new_payment_id())
 
-    def after(self, state: str) -> "_Position":
+    def after(self, state: str) -> _Position:
         """Return the next position. Its ID is derived, so that all tabs and all retries agree on it."""
         next_id = UUID(bytes=sha256(self.request_id.encode()).digest()[:16], version=4)
         is_paid = state in ("paid", "refunded")

@@ -117,7 +117,7 @@ async def pair(
     order = PairTillRequest(validate_only=not is_confirmed)
     try:
         paired = await _as_caller(request, token).call(console, order)
-    except (Unauthenticated, PermissionDenied):
+    except Unauthenticated, PermissionDenied:
         return page(request, "till_pair_step.html.j2", 404, step="invalid")
     if not is_confirmed:
         return page(request, "till_pair_step.html.j2", step="confirm", stall=paired.merchant_name)

@@ -168,7 +168,7 @@ async def status(request: Request, console: CurrentConsole, link: _Link, *, wait
         try:
             async with asyncio.timeout(_LONG_POLL_S):
                 await cancel_on_disconnect(request, first_to_end(closed, request.app.state.stop.wait()))
-        except (TimeoutError, Problem):
+        except TimeoutError, Problem:
             return Response(status_code=HTTPStatus.NO_CONTENT)
     checkout = (await read_checkout(request, console, link)).checkout
     return PlainTextResponse("open" if checkout.status == _OPEN else "closed")

@@ -58,7 +58,7 @@ async def find_tasks(console: StaffConsole, session: Session) -> list[Task]:
 async def _or_unknown(check: Awaitable[list[Task]], subject: str, path: str) -> list[Task]:
     try:
         return await check
-    except (Unauthenticated, PermissionDenied):
+    except Unauthenticated, PermissionDenied:
         raise
     except ClientError:
         return [Task(f"{subject} cannot be checked at the moment", path)]

@@ -70,7 +70,7 @@ async def figures_stream(request: Request, console: CurrentStaffConsole, session
             missing = "Still counting"
             if len(figures.days) <= 1:  # The gateway counts only while it is being asked.
                 due_s = 0.0
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             figures, positions, missing = GetFiguresResponse(), {}, "The gateway does not respond"
         return render(request, "figures.html.j2", figures=figures, positions=positions, missing=missing)
 

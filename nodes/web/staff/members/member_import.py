@@ -79,7 +79,7 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
         try:
             content = zlib.decompressobj().decompress(urlsafe_b64decode(packed), _UNPACKED_BYTES_MAX)
             members = pb.PreviewUserImportRequest.FromString(content).members
-        except (ValueError, zlib.error, DecodeError):
+        except ValueError, zlib.error, DecodeError:
             raise InvalidArgument("the form is incomplete: upload the file again") from None
         timeout_s = deadlines.bulk_call_s
         wanted = pb.ImportUsersRequest(members=members, reason=reason, operator_password=password)

@@ -123,7 +123,7 @@ async def show_payouts(
     for bank in console.config.banks:
         try:
             requests[bank] = await _preview(console, session, bank, 0)
-        except (Unauthenticated, PermissionDenied):
+        except Unauthenticated, PermissionDenied:
             raise
         except ClientError:  # The other banks and the runs are still of use, and the preview's page says why.
             requests[bank] = None
@@ -147,7 +147,7 @@ async def show_preview(
     context["periods"] = await _name_periods(console, session)
     try:
         preview = await _preview(console, session, bank, window)
-    except (Unauthenticated, PermissionDenied):
+    except Unauthenticated, PermissionDenied:
         raise
     except ClientError as error:
         problem = to_problem(error)
@@ -297,7 +297,7 @@ async def download_file(
     try:
         order = pb.DownloadPayoutFileRequest(run_id=run_id, known_downloads=known_downloads)
         file = await session.call(console, order, deadlines.slow_call_s)
-    except (Unauthenticated, PermissionDenied):
+    except Unauthenticated, PermissionDenied:
         raise
     except ClientError as error:
         if error.reason in ("ALREADY_DOWNLOADED", "FILE_EXECUTED"):  # The run's page explains both.

@@ -140,7 +140,7 @@ async def window(
     )
     try:
         stalls = await _read_stalls(console, session, number, deadlines.slow_call_s)
-    except (Unavailable, DeadlineExceeded):  # The banks must be able to settle without the stalls' figures.
+    except Unavailable, DeadlineExceeded:  # The banks must be able to settle without the stalls' figures.
         stalls = None
     report = report_to_json(found.window, found.balances) | {"name": name_window(console.config, found.window)}
     return page(request, "settlement_window.html.j2", window=report, stalls=stalls)

@@ -61,7 +61,7 @@ async def show_log(
         at_replica = replace(console, gateway=console.replicas[name])
         try:
             return await session.call(at_replica, query, deadlines.slow_call_s)
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return None
 
     results = dict(zip(tokens, await asyncio.gather(*map(fetch, tokens)), strict=True))

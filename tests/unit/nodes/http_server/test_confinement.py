@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(not landlock_version(), reason="the kernel has n
 
 def run_confined(cluster, before="", after=""):
     program = f"""
-import asyncio, errno, fcntl, os, pathlib, signal, socket, ssl, threading, zoneinfo
+import asyncio, ctypes, errno, fcntl, os, pathlib, signal, socket, ssl, threading, zoneinfo
 from nodes.common import platform
 from nodes.http_server.confinement import ConfinementOptions, confine
 {before}
@@ -71,7 +71,9 @@ platform._add_filter([platform._Refusal("landlock", error=errno.{error})])
     [
         "os.kill(os.getppid(), 0)",
         "os.kill(0, 0)",
-        "signal.pidfd_send_signal(os.pidfd_open(os.getppid()), 0)",
+        # pidfd_open and pidfd_send_signal, which not every build of Python has.
+        "c = ctypes.CDLL(None, use_errno=True); c.syscall(424, c.syscall(434, os.getppid(), 0), 0, None, 0);"
+        " raise OSError(ctypes.get_errno(), '')",
         "fcntl.fcntl(os.pipe()[0], fcntl.F_SETOWN, os.getppid())",
         "fcntl.ioctl(socket.socket(), 0x8901, os.getppid().to_bytes(4, 'little'))",
     ],

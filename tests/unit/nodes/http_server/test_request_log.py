@@ -54,7 +54,7 @@ async def test_a_bug_outside_the_application_has_an_id_too(send, monkeypatch):
 
 
 async def test_unverified_credentials_are_logged_only_as_a_claim_and_without_their_secret(send):
-    tokens = [jwt.encode({"sub": user}, "k" * 32) for user in ("bob", "not a name")]
+    tokens = [jwt.encode({"sub": user}, jwt.Key.load("k" * 32, "HS256")) for user in ("bob", "not a name")]
     for token, user in (new_api_key("eve"), "eve"), (tokens[0], "bob"), (tokens[1], None), ("ibk_é", None):
         _, [line] = await send("GET /echo", f"Authorization: Bearer {token}")
         assert (line.get("claimed_user"), line.get("user")) == (user, None)

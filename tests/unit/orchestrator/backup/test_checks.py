@@ -150,7 +150,7 @@ def test_a_full_audit_reports_every_alteration_that_a_backup_from_scratch_report
     def is_reported(**options):
         try:
             return bool(back_up(folder, "next", **options).warnings)
-        except (CommandError, ConfigError, ValueError):  # A running node fails the call for an unreadable row.
+        except CommandError, ConfigError, ValueError:  # A running node fails the call for an unreadable row.
             return True
         finally:
             shutil.rmtree(folder.backups / "next", ignore_errors=True)

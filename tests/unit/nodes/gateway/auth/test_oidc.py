@@ -55,7 +55,7 @@ def keyed_with_the_public_key(claims):
 
 
 def with_its_own_key(claims):
-    return jwt.encode(claims, rsa_key("forger"), "RS256", {"jwk": public_jwk("forger")})
+    return jwt.encode(claims, jwt.Key.load(rsa_key("forger"), "RS256"), "RS256", {"jwk": public_jwk("forger")})
 
 
 def altered(claims):
@@ -140,7 +140,9 @@ async def test_the_other_asymmetric_algorithms_work_among_keys_that_are_unusable
         {"kty": published["kty"], "crv": published.get("crv"), "n": 1, "e": "", "x": []},
     ]
     gateway.provider.documents["/keys"] = {"keys": [*unusable, published]}
-    token = await gateway.log_in("HDFC", "1", encode=lambda claims: jwt.encode(claims, key, algorithm))
+    token = await gateway.log_in(
+        "HDFC", "1", encode=lambda claims: jwt.encode(claims, jwt.Key.load(key, algorithm))
+    )
     assert gateway.authenticate(token).user == "carol"
 
 
@@ -148,7 +150,9 @@ async def test_the_other_asymmetric_algorithms_work_among_keys_that_are_unusable
 async def test_a_weak_key_signs_nothing(gateway):
     gateway.provider.documents["/keys"] = {"keys": [public_jwk("weak")]}
     with pytest.raises(Unauthenticated, match="signed"):
-        await gateway.log_in("HDFC", "1", encode=lambda claims: jwt.encode(claims, rsa_key("weak"), "RS256"))
+        await gateway.log_in(
+            "HDFC", "1", encode=lambda claims: jwt.encode(claims, jwt.Key.load(rsa_key("weak"), "RS256"))
+        )
 
 
 async def test_a_provider_logs_in_only_its_own_users_although_all_have_the_same_issuer(gateway):

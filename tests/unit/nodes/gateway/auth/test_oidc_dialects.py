@@ -149,7 +149,7 @@ async def test_the_key_is_found_among_many_however_little_describes_it(gateway, 
     gateway.provider.documents["/keys"] = {"keys": [*others, with_members("first", **changes)]}
 
     def encode(claims):
-        return jwt.encode(claims, rsa_key("first"), "RS256", header)
+        return jwt.encode(claims, jwt.Key.load(rsa_key("first"), "RS256"), "RS256", header)
 
     assert await user_after_login(gateway, encode=encode) == "carol"
 
