@@ -64,7 +64,7 @@ class Site:
         if not (rig.share / "roots/acme.crt").exists():
             self._start_outside()
 
-    def server(self, number: int) -> "Server":
+    def server(self, number: int) -> Server:
         """Return server 2 to 9. At first it is empty, and has neither nginx, certbot, restic nor gpg."""
         server = Server(self.rig, number)
         server.boot()
@@ -183,7 +183,7 @@ def build_package() -> Path:
     """Return the package that `make deb` builds from the working tree on a test host. It is built only once."""
 
     def build(rig: Rig) -> Path:
-        download_wheels(NEW, "3.13", CACHE / "wheels")
+        download_wheels(NEW, "3.15", CACHE / "wheels")
         host = rig.host(1, "plain")
         host.check_out(NEW, "/root/interbank")
         host.run(f"{_APT}\napt-get update && apt-get install -y --no-install-recommends make dpkg-dev git")

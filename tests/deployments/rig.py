@@ -34,7 +34,7 @@ NOW = "date -u +%FT%T.%6NZ"
 ROOT = HERE.parents[1]
 CACHE = Path("/var/tmp/interbank-deployments")
 RIGS = Path("/var/tmp/interbank-rigs")
-_BASE_IMAGE = "python:3.11-slim-bookworm"
+_OLD_IMAGE, _BASE_IMAGE = "python:3.11-slim-bookworm", "python:3.15-slim-trixie"
 
 
 def missing_requirement() -> str | None:  # noqa: PLR0911 - one for each requirement
@@ -72,7 +72,7 @@ class Rig:
         _make_private(RIGS)
         self.share.mkdir(parents=True, exist_ok=True)
 
-    def host(self, number: int, init: str = "systemd") -> "Host":
+    def host(self, number: int, init: str = "systemd") -> Host:
         """Return host 1 to 9, and boot it if necessary. ``init`` is "systemd", or "plain" for a kubelet."""
         host = Host(self, number, init)
         host.boot()
@@ -225,7 +225,7 @@ def _environment(release: str) -> Path:
     """Return the .venv that a release's ``cluster`` script creates on a test host."""
 
     def build(rig: Rig) -> Path:
-        download_wheels(release, "3.13", CACHE / "wheels")
+        download_wheels(release, "3.15" if release == NEW else "3.13", CACHE / "wheels")
         host = rig.host(1, "plain")
         host.check_out(release, "/opt/interbank")
         host.run("/opt/interbank/cluster --version; cp -a /opt/interbank/.venv /share", timeout=900)
@@ -239,12 +239,14 @@ def _docker_layers() -> Path:
 
     def build(rig: Rig) -> Path:
         for release in (NEW, OLD):
-            download_wheels(release, "3.11", CACHE / "base/wheels")
+            download_wheels(release, "3.15" if release == NEW else "3.11", CACHE / "base/wheels")
         host = rig.host(1)
         host.write("/root/pause/Dockerfile", f'FROM {_BASE_IMAGE}\nUSER 65535\nENTRYPOINT ["sleep", "infinity"]\n')
         host.run(f"""
             systemctl start docker
-            tar -cC /cache/base . | docker import --change 'ENV PATH=/usr/local/bin:/usr/bin' - {_BASE_IMAGE}
+            tar -cC /cache/base . | docker import --change 'ENV PATH=/usr/local/bin:/usr/bin' - {_OLD_IMAGE}
+            tar -cC /cache/base . | docker import --change 'ENV PATH=/opt/python/bin:/usr/local/bin:/usr/bin' - \
+                {_BASE_IMAGE}
             docker build --tag registry.example.org/pause:1 pause
         """)
         with ThreadPoolExecutor() as pool:

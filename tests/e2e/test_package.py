@@ -12,6 +12,7 @@ from tests.support.tools import require_programs
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(600)]
 
 UNIT = "usr/lib/systemd/system/payments.service"
+PYTHON = "usr/lib/interbank/bin/python"
 
 
 def run(*command, **options):
@@ -51,13 +52,22 @@ def test_the_maintainer_scripts_parse(unpacked):
         run("sh", "-n", unpacked / "DEBIAN" / script)
 
 
+@pytest.mark.parametrize(("path", "exit_code"), [("/bin/sh", 0), ("/opt/missing/python", 1), ("/root/python", 1)])
+def test_the_package_is_not_installed_without_a_python_that_the_service_can_run(unpacked, path, exit_code):
+    script, built_with = (unpacked / "DEBIAN/preinst").read_text(), (unpacked / PYTHON).readlink()
+    assert f"'{built_with}'" in script
+    command = ["sh", "-c", script.replace(f"'{built_with}'", path), "preinst", "install"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, path in done.stderr) == (exit_code, bool(exit_code))
+
+
 def test_systemd_rates_the_exposure_of_the_unit_at_most_four(unpacked):
     require_programs("systemd-analyze")
     run("systemd-analyze", "security", "--offline=true", "--threshold=40", unpacked / UNIT)
 
 
 def test_a_cluster_pays_with_nothing_but_the_packages_files(unpacked, tmp_path):
-    python = unpacked / "usr/lib/interbank/bin/python"
+    python = unpacked / PYTHON
 
     def cluster(*arguments):
         variables = {"PATH": "/usr/bin:/bin", "CLUSTER_PASSWORD": "alice123"}
