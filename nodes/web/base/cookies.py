@@ -22,7 +22,7 @@ A device cookie outlasts the session. The console only stores it, and the gatewa
 import hashlib
 import re
 import ssl
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64encode
 from typing import Literal, NamedTuple
 
 from cryptography import x509
@@ -34,6 +34,7 @@ from interbank import Unauthenticated
 from interbank.names import fold_user
 from interbank.tls import Tls
 from interbank.v1.certificate_pb2 import Proof
+from nodes.common.base64url import decode_base64url
 from nodes.common.clock import clock
 from nodes.security.proofs import prove, verify_proof
 from nodes.security.tokens import LIFETIME_S_MAX
@@ -93,7 +94,7 @@ def read_cookie(request: Request, tls: Tls, page: str) -> Cookie:
         # Checked first, so that a person who returns after the signature has expired gets the same explanation.
         if cookie.remaining_s <= 0:
             raise IdleTimeout("this session has ended because it was idle: log in again")
-        proof = Proof.FromString(urlsafe_b64decode(f"{encoded}=="))
+        proof = Proof.FromString(decode_base64url(encoded))
         proof.certificate = ssl.DER_cert_to_PEM_cert(proof.certificate).encode()
         verify_proof(proof, _statement(kind, content), tls.identity, tls, lifetime_s=LIFETIME_S_MAX)
     except ValueError, OverflowError, DecodeError:

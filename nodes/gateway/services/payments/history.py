@@ -6,7 +6,7 @@ two or more other conditions can therefore examine many decisions that do not ma
 after `_EXAMINED_MAX` decisions have been examined, even if it is not full. `sale_search` has its own limit.
 """
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64encode
 from binascii import crc32
 from collections.abc import Awaitable, Callable, MutableSequence, Sequence
 from functools import partial
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from interbank.names import format_transaction_id, normalize_account, normalize_user, parse_transaction_id
 from interbank.sanitize import validate_memo
 from interbank.v1 import payment_pb2 as pb
+from nodes.common.base64url import decode_base64url
 from nodes.core.kinds import FILTERABLE, LISTED, TRAITS
 from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
@@ -185,7 +186,7 @@ def resume_filter[Filter: Message](token: str, given: Filter, field: str = "page
     if not mark:
         return given
     try:
-        decoded = urlsafe_b64decode(encoded + "==")
+        decoded = decode_base64url(encoded)
         remembered = type(given).FromString(decoded.removeprefix(_tag(given)))
     except ValueError, DecodeError:
         raise _invalid_token(field) from None

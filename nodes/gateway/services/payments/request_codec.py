@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from interbank.names import format_transaction_id, is_user_name
 from interbank.v1 import checkout_pb2 as pb
+from nodes.common.base64url import decode_base64url
 from nodes.core.mandates import MANDATE_PREFIX, format_mandate_id
 from nodes.core.models import PAYMENT_ID_BYTES, Decision, IdempotencyKey, Kind, RequestTerms, Transaction
 from nodes.core.validation import format_payment_id
@@ -46,7 +47,7 @@ def parse_mandate_id(text: str) -> IdempotencyKey:
     Raises `InvalidArgument` if the ID is malformed.
     """
     with suppress(ValueError):
-        decoded = urlsafe_b64decode(text.removeprefix(MANDATE_PREFIX) + "==")
+        decoded = decode_base64url(text.removeprefix(MANDATE_PREFIX))
         payment_id, payer = decoded[:PAYMENT_ID_BYTES], decoded[PAYMENT_ID_BYTES:].decode()
         if is_user_name(payer) and format_mandate_id((payment_id, payer)) == text:
             return payment_id, payer

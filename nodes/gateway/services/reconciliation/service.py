@@ -1,6 +1,6 @@
 """Serves reconciliation.proto."""
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64encode
 from collections.abc import Callable
 from datetime import date
 from functools import partial
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from interbank.names import is_user_name
 from interbank.v1 import reconciliation_pb2 as pb
 from interbank.v1 import reconciliation_pb2_grpc
+from nodes.common.base64url import decode_base64url
 from nodes.common.clock import clock
 from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.closed_loop.signatures import Signature
@@ -152,7 +153,7 @@ def _parse_token(text: str, cut: Cut) -> _PageToken:
     if not text:
         return _PageToken(cut.window.until, cut.entry, Cursor(cut.window.until))
     try:
-        token = json.decode(urlsafe_b64decode(text), type=_PageToken)
+        token = json.decode(decode_base64url(text), type=_PageToken)
     except ValueError:
         raise invalid_fields(("page_token", PAGE_TOKEN_RULE)) from None
     cursor = token.cursor

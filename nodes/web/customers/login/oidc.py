@@ -14,7 +14,7 @@ response to the callback contains that challenge, so a thief cannot obtain it wi
 """
 
 import secrets
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64encode
 from contextlib import suppress
 from typing import Annotated
 from urllib.parse import parse_qsl, urlencode, urlsplit
@@ -24,6 +24,7 @@ from fastapi import APIRouter, Path, Request, Response
 from interbank import ClientError, NotFound, Unauthenticated
 from interbank.deadlines import deadlines
 from interbank.v1 import oidc_pb2 as pb
+from nodes.common.base64url import decode_base64url
 from nodes.core.users.providers import STAFF, TICKET_LIFETIME_S
 from nodes.web.base import cookie_jar
 from nodes.web.base.cookies import APPROVAL_PATH
@@ -136,7 +137,7 @@ def _decode_login(value: str) -> tuple[str, str, bool]:
     """Return the arguments of `_encode_login`, or "", "/" and False if the cookie is missing or damaged."""
     ticket, _colon, encoded = value.removesuffix(_WALLET).partition(":")
     with suppress(ValueError):
-        return ticket, allowed_target(urlsafe_b64decode(f"{encoded}==").decode()), value.endswith(_WALLET)
+        return ticket, allowed_target(decode_base64url(encoded).decode()), value.endswith(_WALLET)
     return "", "/", False
 
 

@@ -6,7 +6,7 @@ confirms is exactly the one that the operator has seen.
 
 import asyncio
 import zlib
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64encode
 
 from fastapi import APIRouter, Request, Response
 from google.protobuf.message import DecodeError
@@ -15,6 +15,7 @@ from interbank import InvalidArgument
 from interbank.deadlines import deadlines
 from interbank.lists.rows import ListError
 from interbank.v1 import admin_pb2 as pb
+from nodes.common.base64url import decode_base64url
 from nodes.core.list_limits import MEMBERS_MAX
 from nodes.presentation.users import summarize_import
 from nodes.spreadsheets.members_file import read_members
@@ -77,7 +78,7 @@ async def import_members(request: Request, console: CurrentConsole, session: Cur
 
     with errors_in_form(request, "user_tasks_answer.html.j2"):
         try:
-            content = zlib.decompressobj().decompress(urlsafe_b64decode(packed), _UNPACKED_BYTES_MAX)
+            content = zlib.decompressobj().decompress(decode_base64url(packed), _UNPACKED_BYTES_MAX)
             members = pb.PreviewUserImportRequest.FromString(content).members
         except ValueError, zlib.error, DecodeError:
             raise InvalidArgument("the form is incomplete: upload the file again") from None
