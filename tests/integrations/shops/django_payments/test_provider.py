@@ -637,6 +637,8 @@ def test_an_authorization_that_has_expired_is_reported(shop):
         return response._replace(body=response.body.replace(b'"voided"', b'"expired"'))
 
     token = shop.sell("manual")
+    for event in ("created", "paid"):  # A read that one of these has begun would pass the proxy unchanged.
+        shop.webhook(token, f"payment_request.{event}")
     with shop.api.intercepting(*READS, report_expiry):
         shop.cluster.merchant.void(token)
         shop.wait_for(token, "refunded", "0.00")

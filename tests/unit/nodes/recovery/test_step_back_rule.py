@@ -6,6 +6,7 @@ what everybody can do by trying every credential that has ever existed, and neve
 
 import asyncio
 import dataclasses
+import inspect
 import os
 import re
 import time
@@ -154,7 +155,7 @@ class Campus:
                 with suppress(RpcError):  # A random change is often refused.
                     await step(self)
 
-        if asyncio.iscoroutinefunction(step):
+        if inspect.iscoroutinefunction(step):
             asyncio.run(at_gateway())
         with self.site.running() as nodes:
             nodes.now_us = self.tick()
@@ -162,7 +163,7 @@ class Campus:
                 bank.participant.ceiling_minor = CEILING_MINOR
             self.users = run_without_loop(nodes.gateway.store.registry.read_users("", 999))
             self.open_accounts(nodes)
-            if not asyncio.iscoroutinefunction(step):
+            if not inspect.iscoroutinefunction(step):
                 step(self, nodes)
             self.now_us = nodes.now_us
 

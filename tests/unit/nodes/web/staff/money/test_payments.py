@@ -21,7 +21,7 @@ CONSOLE = SimpleNamespace(config=SimpleNamespace(banks=[], currency="INR", time_
 async def test_a_long_export_is_streamed_and_is_either_complete_or_fails(fails):
     pages, text = [], ""
 
-    async def find(console, request):
+    async def find(console, request, timeout_s):
         pages.append(first := request.before - 500)
         if fails and first == 1:
             raise Unavailable("the gateway has stopped")
@@ -73,7 +73,7 @@ async def test_an_export_links_a_refund_to_its_payment_request_and_mandate():
 
 @pytest.mark.slow
 async def test_a_text_that_is_both_a_user_and_a_key_exports_each_match_once_and_in_order():
-    async def find(console, request):
+    async def find(console, request, timeout_s):
         older = [each for each in ([2] if request.payment_id else [5, 4, 3, 1]) if each < (request.before or 9)]
         found = pb.SearchPaymentsResponse(next_before=older[1] if older[2:] else 0)
         for sequence in older[:2]:
