@@ -163,7 +163,8 @@ def mount_like_kubernetes(certs):
 @needs_namespaces
 @pytest.mark.parametrize("uid", [NO_SUCH_USER, 0], ids=["as-a-user-without-name-or-home", "as-root"])
 def test_process_1_of_a_container_runs_on_read_only_secrets_and_logs_json(uid):
-    as_user = ["setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", sys.executable]
+    # setpriv still has root's capabilities when it starts a program, so env is the first to run without them.
+    as_user = ["setpriv", f"--reuid={uid}", f"--regid={uid}", "--clear-groups", "env", sys.executable]
     if subprocess.run([*as_user, "-c", f"open({__file__!r})"], capture_output=True, check=False).returncode:
         pytest.skip("other users cannot read this checkout or its Python")
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
