@@ -409,13 +409,16 @@ def derive_text_keyed_records(
 # -- reversals ------------------------------------------------------------------
 
 
-def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -> dict[str, str]:
+def find_reversed(
+    transfers: Iterable[BankTransfer], new_ids: Collection[str], *, is_corrected: bool = False
+) -> dict[str, str]:
     """Pair the debits that are reversals with the credits that they seem to take back. Returns the new pairs' IDs.
 
     A possible duplicate comes last, because its money may not exist. Among the others, an equal bank reference
     decides. Otherwise, a credit that staff have sent back is chosen, or else one that is not deposited, so that no
     more money is credited than the real account has kept. Among those, a credit that is already waiting for staff
-    comes before one of the ``new_ids``, which may be the member's next transfer.
+    comes before one of the ``new_ids``, which may be the member's next transfer. ``is_corrected`` is as for
+    `may_be_phantom`.
     """
     by_amount, pairs = defaultdict[int, list[BankTransfer]](list), dict[str, str]()
     for transfer in transfers:
@@ -435,7 +438,8 @@ def find_reversed(transfers: Iterable[BankTransfer], new_ids: Collection[str]) -
                     and credit.booking_date > repaid_through
                     and reversal.reference in ("", credit.reference)
                 )
-                if _may_precede(credit, reversal) and (is_sent_back or _have_same_payer(credit, reversal)):
+                is_related = is_sent_back or _have_same_payer(credit, reversal)
+                if is_related and _may_precede(credit, reversal, is_corrected=is_corrected):
                     is_waiting = credit.is_open and credit.id not in new_ids
                     is_sent_back |= credit.is_dismissed and not credit.disposition  # Release 3.1 did not ask why.
                     rank = _share_bank_reference(credit, reversal), is_sent_back, is_waiting, credit.is_open
@@ -465,10 +469,11 @@ def _with_folded_names(transfer: BankTransfer) -> BankTransfer:
     return replace(transfer, bank_reference=bank_key_of(transfer), **names)
 
 
-def _may_precede(credit: BankTransfer, reversal: BankTransfer) -> bool:
-    # Once staff have dealt with a reversal, a credit that appears later on its day is the member's next transfer.
+def _may_precede(credit: BankTransfer, reversal: BankTransfer, *, is_corrected: bool) -> bool:
+    # Once staff have dealt with a reversal, a credit that appears later on its day is the member's next transfer,
+    # unless the statements have a gap, from which it may come.
     if credit.booking_date == reversal.booking_date:
-        return not reversal.is_dismissed
+        return is_corrected or not reversal.is_dismissed
     return credit.booking_date < reversal.booking_date
 
 

@@ -295,7 +295,7 @@ async def _pair_reversals(
             described[key] = replace(
                 transfers[key], text=entry.text, counterparty=entry.counterparty, is_open=is_open
             )
-        return find_reversed(described.values(), entries.keys() - stored_ids)
+        return find_reversed(described.values(), entries.keys() - stored_ids, is_corrected=is_corrected)
 
     if not any(it.is_reversal and not (it.is_credit or it.is_reversed) for it in transfers.values()):
         return {}

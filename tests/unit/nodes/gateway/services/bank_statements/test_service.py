@@ -596,3 +596,16 @@ async def test_a_proposal_of_an_earlier_release_can_be_finished(office, is_begun
     assert (office.bank.gains(), await office.account()) == ([20, 30], ("", 0))
     await office.upload(ALICE, BOB)
     assert (office.bank.gains(), await office.account()) == ([20, 30], ("2027-01-05", 50))
+
+
+async def test_a_credit_from_a_gap_is_held_if_staff_have_already_dismissed_its_reversal_of_that_day(office):
+    await office.upload(ALICE)
+    reversal = transfer("bob", 300, day=6, is_credit=False, is_reversal=True)
+    after_gap = statement_of(reversal, opening_minor=320)
+    await office.call("ImportStatement", await office.request_for(after_gap, correction=GAP))
+    [unpaired] = await office.unmatched()
+    await office.resolve(unpaired)
+    both_days = statement_of(ALICE, transfer("bob", 300, day=6), reversal)
+    await office.call("ImportStatement", await office.request_for(both_days))
+    assert office.bank.gains() == [20, 0]
+    assert [found.state for found in await office.unmatched()] == [State.REVERSED]
