@@ -1,5 +1,6 @@
 """Play many histories: ``python -m tests.simulation.books --runs 200``. Exits with 1 if any of them fails."""
 
+import gc
 import os
 import sys
 import time
@@ -40,6 +41,8 @@ _KINDS = {"books": Play, "incidents": Incidents}
 @click.option("--jobs", default=os.cpu_count(), help="The number of histories to play at a time.")
 def main(*, runs: int, seed: int, days: int, only: str | None, database: str | None, jobs: int) -> None:
     """Play random months of a closed loop, and compare the cluster with independent models."""
+    gc.freeze()  # As in the nodes, the collector skips the modules, and runs seldom.
+    gc.set_threshold(100_000, 10, 10)
     started_s, seen, failed = time.monotonic(), Counter[str](), []
     databases = {number: database or _choose_database(number) for number in range(seed, seed + runs)}
     with _serve() if "postgres" in databases.values() else nullcontext() as server:
