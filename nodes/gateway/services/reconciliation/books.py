@@ -297,6 +297,10 @@ class Books:
             if amounts_minor := {it.amount_minor for it in dismissed if is_dismissed_after(it, closed_at_us)}:
                 repayments = await list_repayments(dismissed, amounts_minor)
                 owed_ids |= find_still_owed(dismissed, repayments, closed_at_us)
+        # What the bank had taken back by the close was no longer owed, whatever staff have done since.
+        if amounts_minor := {it.amount_minor for it in repaid if it.is_reversed and it.id in owed_ids}:
+            debits = await self._list_entries(partial(BooksReader.list_other_debits, amounts_minor=amounts_minor))
+            owed_ids -= {debit.credit_id for debit in debits}
         return owed_ids
 
     async def _list_debits(self, dismissed: Sequence[BankTransfer], amounts_minor: set[int]) -> list[Repayment]:

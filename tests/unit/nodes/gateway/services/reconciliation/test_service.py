@@ -422,6 +422,18 @@ async def test_a_return_repays_only_its_own_credit(office):
     assert (await office.lines(1))["WAITING_CREDITS"] == 9
 
 
+async def test_a_credit_that_was_recalled_before_the_close_is_not_owed_even_if_staff_deposit_it_later(office):
+    await office.start_account(2000)
+    early, late = await office.book(7, is_reversed=True), await office.book(9, is_reversed=True)
+    await office.book(-7, is_reversal=True, is_reversed=True, credit_id=early.id)
+    await office.close()
+    office.today = 2
+    await office.book(-9, is_reversal=True, is_reversed=True, credit_id=late.id)
+    dismissed = [it.dismiss(office.now_us(), Disposition.DEPOSITED_BY_HAND).close() for it in (early, late)]
+    await office.commit(save_bank_transfers(dismissed))
+    assert (await office.lines(1))["WAITING_CREDITS"] == 9
+
+
 def as_signed(figures):
     figures.ClearField("present")
     figures.ClearField("is_comparison_unavailable")
