@@ -79,16 +79,19 @@ def _choose(
     corrections: Iterable[Correction], new_dates: Collection[str], total_minor: int
 ) -> Sequence[Correction] | None:
     """Return some of the corrections that add up to ``total_minor``, or None if there are none."""
+
+    def has_new_entry(correction: Correction) -> bool:
+        return any(correction.since_date <= day <= correction.booking_date for day in new_dates)
+
     # Of two equal corrections, the wrong one would move money between months. So prefer a gap in which a new entry
     # lies, and then the later gap, because the part may have begun after the earlier one's entries.
-    ranked = sorted(
-        corrections,
-        key=lambda it: (any(it.since_date <= day <= it.booking_date for day in new_dates), it.since_date),
-        reverse=True,
-    )
+    ranked = sorted(corrections, key=lambda it: (has_new_entry(it), it.since_date), reverse=True)
+    if not total_minor:  # The part fits anyway, but may have filled gaps that cancel each other.
+        supplied = [*filter(has_new_entry, ranked)]
+        return () if sum(it.amount_minor for it in supplied) else supplied
     # A correction that no download can fill, such as that of a forgery, must not block the others.
     likeliest = ranked[:_COMBINED_MAX]
     groups = (group for size in range(len(likeliest), 1, -1) for group in combinations(likeliest, size))
     # The largest group comes first, or two filled gaps that cancel each other would both stay open.
-    choices = chain([(), tuple(ranked)], groups, combinations(ranked, 1))
+    choices = chain([tuple(ranked)], groups, combinations(ranked, 1))
     return next((group for group in choices if sum(it.amount_minor for it in group) == total_minor), None)
