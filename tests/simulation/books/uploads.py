@@ -175,6 +175,9 @@ class Uploads(History):
             self._note("killed import")
             try:
                 self._check()
+                # An entry from before the start changes no figure, so only its record shows the commit.
+                for entry_id in after.rows.keys() - before.rows.keys():
+                    assert self._cluster.call("ListUnmatchedTransfers", id=entry_id).transfers
             except AssertionError:  # The only alternative is that nothing was recorded.
                 self._model.accounts[self._bank.name] = before
                 self._check()
