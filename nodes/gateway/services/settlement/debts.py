@@ -188,13 +188,12 @@ class Settler:
             return list(remaining.values())
         window = state.windows.closed[number]
         if not window.settled_at_us:
-            if any(window.debts()):
-                window = await with_settlement(state, window)
-            else:
-                window = replace(window, settled_by=self._actor, reference=self._reference)
-            now_us = clock.now_us()
+            # Other calls may have seen the window as `with_settlement` shows it, so exactly that is stored.
+            window, now_us = await with_settlement(state, window), clock.now_us()
+            if not window.settled_at_us:
+                window = replace(window, settled_at_us=now_us, settled_by=self._actor, reference=self._reference)
             self._audit.record(
                 self._caller, "settle_window", window=number, actor=window.settled_by, reference=window.reference
             )
-            await store_window(state, replace(window, settled_at_us=now_us), now_us)
+            await store_window(state, window, now_us)
         return []

@@ -104,6 +104,11 @@ async def test_a_window_is_settled_with_its_last_debt_even_if_the_gateway_dies_b
     assert (again.replayed, again.window) == (True, window)
 
 
+async def test_a_window_is_settled_at_the_time_of_its_last_debt(scheme):
+    window = (await scheme.operate(pb.SettleWindowRequest(number=1, actor="eve", reference="wire"))).window
+    assert window.settled_at == window.settlements[-1].settled_at
+
+
 async def test_a_window_that_an_earlier_release_settled_in_two_steps_shows_both_references(scheme):
     windows = scheme.gateway.state.windows
     for debt, reference in zip(list(windows.open_debts()), ("first", "last"), strict=True):
