@@ -6,7 +6,8 @@ time of its dismissal or mark. All other records are dropped, because a thief ma
 brings the real transfers back, and credits none twice, because a transfer's ID is the key of its deposit.
 
 A later dismissal is undone, because a thief may have made it. It may also be honest, and no step back returns
-money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it.
+money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it. A reversal
+that may have recalled money in a wallet stays too, because no run may pay that money out before the next upload.
 
 The accounts and their corrections are the backup's. A record that the backup lacks is not counted until
 an upload contains it again, so that upload continues the backup's balance. An account that the backup lacks keeps
@@ -20,6 +21,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import Answer, BankTransfer, Disposition, State, state_of
+from nodes.core.closed_loop.payout_evidence import may_recall_top_up
 from nodes.core.closed_loop.real_account import add_days
 from nodes.core.models import Decision
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
@@ -37,7 +39,7 @@ async def take_bank_transfers_back(
     no longer counted, or "".
     """
     undismissed, dropped_dates, started = [], set[str](), set[str]()
-    paired_ids = await _find_timely_pairs(latest, at_us)
+    paired_ids, recalled_ids = await _find_timely_pairs(latest, at_us), await _find_recalls(store, latest)
     async for change in latest.tables.snapshot([BANK_TRANSFER]):
         outcomes, kept = await load_outcomes(store, [transfer.row_id for transfer in change.rows]), []
         for now in change.rows:
@@ -45,9 +47,9 @@ async def take_bank_transfers_back(
             answers, is_paired = _answers_until(now, at_us), (now.credit_id or now.id) in paired_ids
             marks = [mark for mark in now.marks if mark.at_us <= at_us]
             is_timely = bool(outcome or answers or marks or is_paired)
-            row = None
-            if then or is_timely or _may_be_repaid(now):
-                row = _take_back(then, now, outcome, answers, is_paired=is_paired)
+            row, is_recall = None, (now.credit_id or now.id) in recalled_ids
+            if then or is_timely or is_recall or _may_be_repaid(now):
+                row = _take_back(then, now, outcome, answers, keeps_reversal=is_paired or is_recall)
             if row and marks and not row.is_dismissed:
                 row = _keep_marks(row, marks)
             if row and row != then:
@@ -95,6 +97,19 @@ async def _find_timely_pairs(latest: GatewayStore, at_us: int) -> set[str]:
     return credit_ids
 
 
+async def _find_recalls(store: GatewayStore, latest: GatewayStore) -> set[str]:
+    """Return the IDs of the recalled credits that ``store`` has deposited, and of the recalls without a credit."""
+    ids = set[str]()
+    async for change in latest.tables.snapshot([BANK_TRANSFER]):
+        ids.update(it.id for it in change.rows if may_recall_top_up(it) and not it.is_reversed)
+        recalled = {
+            it.row_id: it.id for it in change.rows if it.is_credit and it.is_reversed and not it.is_reversal
+        }
+        outcomes = await load_outcomes(store, recalled)
+        ids.update(recalled[row_id] for row_id, outcome in outcomes.items() if outcome.is_committed)
+    return ids
+
+
 def _may_be_repaid(transfer: BankTransfer) -> bool:
     """Return whether an upload could credit a transfer whose money, as staff have said, has gone elsewhere."""
     repaid = Disposition.SENT_BACK, Disposition.DEPOSITED_BY_HAND
@@ -107,14 +122,14 @@ def _take_back(
     outcome: Decision | None,
     answers: Sequence[Answer],
     *,
-    is_paired: bool,
+    keeps_reversal: bool,
 ) -> BankTransfer:
     """Return the record to keep. ``then`` is the backup's, and ``answers`` are those that staff gave in time."""
     # The ID is a hash of what describes the transfer, so a thief can have changed only the marks.
     unpaired = replace(now, is_reversal=False, credit_id="", is_reversed=False, reversal_date="", is_counted=False)
     kept = then or replace(unpaired.with_answers([]), is_open=True)
-    if is_paired:
-        kept = replace(kept, is_reversal=now.is_reversal, is_reversed=True, credit_id=now.credit_id)
+    if keeps_reversal:
+        kept = replace(kept, is_reversal=now.is_reversal, is_reversed=now.is_reversed, credit_id=now.credit_id)
         kept = replace(kept, reversal_date=now.reversal_date)
         if not (now.is_credit or kept.is_dismissed):
             kept = replace(kept, is_open=True) if now.is_open or now.is_dismissed else kept.close()

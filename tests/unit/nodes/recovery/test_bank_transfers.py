@@ -197,6 +197,28 @@ def test_a_dismissal_keeps_the_other_entry_of_its_pair(site, dismissed):
     assert {*read_rows(site)} == {*rows}
 
 
+@pytest.mark.parametrize("is_dismissed_later", [False, True])
+@pytest.mark.parametrize("credit_is", ["kept", "discarded", "unknown"])
+def test_a_recall_still_stops_the_payouts_unless_its_deposit_is_discarded(site, credit_is, is_dismissed_later):
+    credit = replace(transfer_of(80), is_reversed=True, reversal_date="2027-01-05")
+    reversal = replace(transfer_of(80), id="f" * 32, is_credit=False, is_reversal=True)
+    if credit_is != "unknown":
+        reversal = replace(reversal, is_reversed=True, credit_id=credit.id)
+    if credit_is == "kept":
+        with site.running() as nodes:
+            record(nodes, 80, owner="alice")
+    with thief(site) as nodes:
+        if credit_is == "discarded":
+            record(nodes, 80, owner="alice")
+        if credit_is != "unknown":
+            store_rows(nodes, credit.close())
+        store_rows(nodes, reversal.dismiss(nodes.now_us).close() if is_dismissed_later else reversal), nodes.pay()
+    go_back(site)
+    with open_store(site.paths["gateway"]) as store:
+        stopping = run_without_loop(store.tables.bank_transfers.read_against_payouts("SBI", 9))
+    assert stopping == ([] if credit_is == "discarded" else [reversal])
+
+
 @pytest.mark.parametrize("has_earlier_backup", [True, False])
 def test_a_later_backup_does_not_bring_in_a_dismissal_that_left_no_chained_record(site, has_earlier_backup):
     with site.running() as nodes:
