@@ -6,8 +6,8 @@ time of its dismissal or mark. All other records are dropped, because a thief ma
 brings the real transfers back, and credits none twice, because a transfer's ID is the key of its deposit.
 
 A later dismissal is undone, because a thief may have made it. It may also be honest, and no step back returns
-money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it. A reversal
-that may have recalled money in a wallet stays too, because no run may pay that money out before the next upload.
+money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it.
+A reversal stays too if it may have recalled money that is in a wallet, because no run may pay that money out.
 
 The accounts and their corrections are the backup's. A record that the backup lacks is not counted until
 an upload contains it again, so that upload continues the backup's balance. An account that the backup lacks keeps
