@@ -22,6 +22,7 @@ import unicodedata
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from uuid import uuid4
 
@@ -106,10 +107,10 @@ class UserImport:
                 member.ClearField("display_name")
             elif member.name in self._rows:
                 member.link_key = self._rows[member.name]["link"].removeprefix(_PENDING)
-        for start in range(0, len(rows), _CALL_MAX):
-            page = rows[start : start + _CALL_MAX]
+        for page in batched(_by_name(rows), _CALL_MAX, strict=False):
             query = pb.PreviewUserImportRequest(members=[row.member for row in page], renew=self._renew)
             self._plan += zip(page, self._gateway.call(query, deadlines.slow_call_s).verdicts, strict=True)
+        self._plan.sort(key=lambda planned: planned[0].line)
         for row, verdict in self._plan:
             if error := self._compare_with_links(row, verdict) or verdict.error:
                 errors[row.line] = error
@@ -169,18 +170,18 @@ class UserImport:
                 self._rows[member.name] |= {escape_formula(title): cell for title, cell in row.other_cells.items()}
             if verdict.outcome in _INVITING or verdict.gets_contact or member.link_key:
                 due.append(row)
-            else:
-                self._record(row, verdict, report)
-        size = min(max(_CALL_MIN, len(due) // _SAVES), _CALL_MAX)
-        for start in range(0, len(due), size):
+        size, results = min(max(_CALL_MIN, len(due) // _SAVES), _CALL_MAX), dict[str, pb.ImportVerdict]()
+        for page in batched(_by_name(due), size, strict=False):
             self._save()
-            progress(start, len(due))
-            self._send(due[start : start + size], actor, reason, report)
+            progress(len(results), len(due))
+            results |= self._send(page, actor, reason)
         if due:
             self._save()
+        for row, verdict in self._plan:
+            self._record(row, results.get(row.member.name, verdict), report)
         return report
 
-    def _send(self, rows: Sequence[MemberRow], actor: str, reason: str, report: ImportReport) -> None:
+    def _send(self, rows: Sequence[MemberRow], actor: str, reason: str) -> dict[str, pb.ImportVerdict]:
         members = [row.member for row in rows]
         request = pb.ImportUsersRequest(members=members, renew=self._renew, actor=actor, reason=reason)
         response = confirm(partial(self._gateway.call, request, deadlines.slow_call_s))
@@ -189,7 +190,7 @@ class UserImport:
                 self._rows[row.member.name] |= link
             elif verdict.is_mailed or not self._has_link(row.member.name):
                 self._rows.pop(row.member.name, None)
-            self._record(row, verdict, report)
+        return {member.name: verdict for member, verdict in zip(members, response.verdicts, strict=True)}
 
     def _record(self, row: MemberRow, verdict: pb.ImportVerdict, report: ImportReport) -> None:
         name = row.member.name
@@ -221,6 +222,11 @@ class UserImport:
             [escape_formula(row.get(column, "")) for column in columns] for row in self._rows.values()
         )
         atomic_write(self._links, text.getvalue().encode("utf-8-sig"))  # Excel needs the byte order mark.
+
+
+def _by_name(rows: Sequence[MemberRow]) -> list[MemberRow]:
+    """Sort the rows, so that each call makes the gateway list only a part of the banks' accounts."""
+    return sorted(rows, key=lambda row: row.member.name)
 
 
 def _needs_link(verdict: pb.ImportVerdict) -> bool:

@@ -19,6 +19,7 @@ member who is imported there and cannot be mailed has no link until staff create
 """
 
 import re
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
@@ -52,7 +53,7 @@ from nodes.storage.copy import pages
 
 PAGE = 100
 """The members in one query, which bounds the delay of the payments that wait for it."""
-_ACCOUNTS_PAGE = 1000
+_ACCOUNTS_PAGE = 200
 _INVITING = pb.IMPORT_OUTCOME_ADDED, pb.IMPORT_OUTCOME_RENEWED, pb.IMPORT_OUTCOME_REPEATED
 
 _Member = pb.ImportedMember
@@ -130,14 +131,24 @@ class Importer:
         return [(member, verdict) for member, verdict in pairs if verdict.outcome == pb.IMPORT_OUTCOME_ADDED]
 
     async def _ask_banks(self) -> None:
-        """List the connected banks' accounts. A bank that was told the new names could claim to have them."""
+        """List the connected banks' accounts around the members' names.
+
+        A bank that was told the new names could claim to have them, so each page follows a name that it knows.
+        """
+        names = sorted(member.name for member in self._members)
+
+        async def find_start(bank: str, name: str, state: GatewayState) -> str:
+            return await state.store.registry.find_holder_before(bank, name)
 
         async def read(connection: BankConnection) -> None:
             if (await connection.get_balances("nobody")).has_own_ledger:
                 self._own_ledgers.add(connection.name)  # Its accounts are linked in advance for new users.
                 return
             after = ""
-            for _ in range(NAMES_MAX // _ACCOUNTS_PAGE):
+            for _ in range(len(names) + NAMES_MAX // _ACCOUNTS_PAGE):
+                if (index := bisect_right(names, after)) == len(names):
+                    return
+                after = max(after, await self._engine.query(partial(find_start, connection.name, names[index])))
                 balances = (await connection.list_balances(after, _ACCOUNTS_PAGE)).balances
                 self._owners.update(balance.account.partition("@")[0] for balance in balances)
                 self._closed.update(it.account for it in balances if it.status == ACCOUNT_STATUS_CLOSED)

@@ -163,7 +163,7 @@ async def test_a_file_from_excel_gives_a_private_links_file_without_formulas(ope
 
 
 async def test_an_interrupted_import_keeps_the_written_links_and_replaces_the_lost_ones(operator):
-    text = "name,bank\n" + "".join(f"m{number},HDFC\n" for number in range(104))
+    text = "name,bank\n" + "".join(f"m{number:03},HDFC\n" for number in range(104))
     await operator.interrupt(text, after=2)
     written, before = operator.rows(), await operator.gateway.users()
     await operator.interrupt(text, after=1)

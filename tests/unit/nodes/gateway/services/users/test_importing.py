@@ -1,11 +1,15 @@
 """An import at the console does only what its approver has seen, does it once, and gives no operator a link."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
-from interbank.v1 import admin_pb2
+from interbank.v1 import admin_pb2, bank_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.gateway.services.users import importing
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, PermissionDenied, Unavailable
+from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.registry_tables import RegistryWrites
 from tests.support.gateway.desk import AS_DAVE
 from tests.support.gateway.desk import desk as desk
 
@@ -49,6 +53,31 @@ async def test_the_approver_sees_the_new_money_and_each_member_and_the_audit_log
     users = await desk.gateway.users()
     assert (users["ann"].mail_state, users["bob"].contact) == (admin_pb2.MAIL_STATE_QUEUED, "quill@x.org")
     assert "quill" not in str(desk.gateway.audit.mock_calls).lower()
+
+
+async def test_a_bank_lists_only_the_accounts_around_the_names_and_learns_none_of_them(desk, monkeypatch):
+    holders = [f"m{number:02}" for number in range(40)]
+    for name in holders:
+        await desk.gateway.add(name, accounts=[{"bank": "HDFC"}])
+    opened = GatewayChanges(registry=RegistryWrites(opened=[(name, "HDFC") for name in holders]))
+    await desk.gateway.engine.query(lambda state: state.store.commit(opened))
+    forgotten = ["a", *(f"m05-{number}" for number in range(5)), "m30-0", "z"]
+
+    def list_balances(after, limit):
+        names = sorted(name for name in holders + forgotten if name > after)[:limit]
+        return bank_pb2.ListBalancesResponse(balances=[{"account": f"{name}@HDFC"} for name in names])
+
+    bank = AsyncMock(list_balances=AsyncMock(side_effect=list_balances))
+    bank.name, bank.get_balances.return_value.has_own_ledger = "HDFC", False
+    monkeypatch.setattr(desk.gateway.engine.banks, "sorted_connections", lambda: [bank])
+    monkeypatch.setattr(importing, "_ACCOUNTS_PAGE", 2)
+    names = ["z", "m30-new", "m30-0", "m05-4", "m05-new", "a"]
+    members = [{"name": name, "bank": "HDFC"} for name in names]
+    verdicts = (await desk.call(desk.dave, "PreviewUserImport", members=members)).verdicts
+    assert [bool(verdict.error) for verdict in verdicts] == [name in forgotten for name in names]
+    starts = [call.args[0] for call in bank.list_balances.call_args_list]
+    assert len(starts) < len(holders) / 4
+    assert {*starts} <= {"", *holders, *forgotten}
 
 
 @pytest.mark.parametrize("contact", ["Ann@x.org, 7", "ann+2@x.org", "quill@x.org"])
