@@ -1335,8 +1335,8 @@ class SearchPaymentsRequest(_message.Message):
     """
     short_reference: _builtins.str
     """Selects transactions whose receipt shows these six digits, such as `664-846`. Spaces and punctuation are
-    ignored. Several transactions can share a reference. References are not indexed, so each call examines a
-    limited number of the transactions that meet the other conditions.
+    ignored. Several transactions can share a reference. Each call searches for a limited time, so a
+    page of a very long history can be short or empty.
     """
     def _unary_response(self) -> SearchPaymentsResponse: ...
     def _paged_response(self) -> SearchPaymentsResponse: ...

@@ -1,7 +1,7 @@
 """The six digits on a receipt, which a payer and a payee compare, and which a help desk searches for.
 
 The digits are not unique, and the payer can influence them, so no program may identify a payment by them. They are
-not stored, so changing the formula would invalidate every earlier receipt.
+not stored, so changing the formula would invalidate every earlier receipt, and the search index.
 """
 
 import re
@@ -12,7 +12,12 @@ _TYPED = re.compile(r"(?:ref(?:erence|erenz)?)?\W*((?:\d\W*){6})", re.IGNORECASE
 
 def short_reference(transaction_id: str) -> str:
     """Return the reference of a transaction, such as ``042-917``."""
-    return _format(int.from_bytes(sha256(transaction_id.encode()).digest()) % 1_000_000)
+    return _format(reference_number(transaction_id))
+
+
+def reference_number(transaction_id: str) -> int:
+    """Return the digits of `short_reference` as one number."""
+    return int.from_bytes(sha256(transaction_id.encode()).digest()) % 1_000_000
 
 
 def parse_short_reference(text: str) -> str:

@@ -6,8 +6,8 @@ the shape therefore needs no term of its own, and can be combined with any term 
 A term that contains a user's name is assigned only to the decisions that the user is allowed to see. The duration
 of a user's search therefore does not depend on whether other users' payments would match.
 
-Existing databases contain these terms. If you change the terms, add a migration that empties the tables
-``search_index`` and ``ended_request``. The gateway then rebuilds the index when it starts.
+Existing databases contain these terms. If you change the terms, add a migration that empties the table
+``search_index``, and raise `TERMS_VERSION`. The gateway then rebuilds the index when it starts.
 """
 
 from collections import defaultdict
@@ -18,8 +18,8 @@ from typing import NamedTuple
 from zlib import crc32
 
 from interbank.names import format_transaction_id
-from nodes.core.closed_loop.short_references import short_reference
-from nodes.core.kinds import HIDDEN
+from nodes.core.closed_loop.short_references import reference_number, short_reference
+from nodes.core.kinds import HIDDEN, LISTED
 from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Record, Transaction
 
@@ -28,8 +28,17 @@ Term = int | tuple[int | str | bytes, ...]
 Postings = dict[bytes, dict[Term, list[int]]]
 """The positions of some decisions, by encoded shape and by term."""
 
-_ANY, _PAYER, _PAYEE, _PARTIES, _END_TO_END_ID, _REQUEST, _MANDATE = range(7)
+TERMS_VERSION = 42
+"""The first version of the gateway's schema whose index has today's terms."""
+
+_ANY, _PAYER, _PAYEE, _PARTIES, _END_TO_END_ID, _REQUEST, _MANDATE, _RECEIPT = range(8)
 _EVERY_DECISION = (_ANY,)
+_RECEIPT_TERMS = [(_RECEIPT, remainder) for remainder in range(128)]
+"""Receipts share these few terms, so a search visits every leaf, but checks only a few of its decisions.
+
+A term for each reference would make the index about three times as costly to write. It would also let the duration
+of a search reveal whether another user has a certain payment.
+"""
 _SHAPE = Struct(">B???HH")
 SHAPE_BYTES = _SHAPE.size
 TIME_MIN_US, TIME_MAX_US = -(2**63), 2**63
@@ -73,7 +82,7 @@ class Query(Record, frozen=True):
     decided_from_us: int = TIME_MIN_US
     decided_before_us: int = TIME_MAX_US
     short_reference: str = ""
-    """The reference on a receipt. It is not a term, so it is computed for each decision that the rest selects."""
+    """The reference on a receipt. It is computed for each decision that the rest selects, so add `by_receipt`."""
 
     def accepts_key(self, key: IdempotencyKey) -> bool:
         """Return whether the transaction with this key has the query's reference, if the query has one."""
@@ -164,6 +173,11 @@ def by_mandate(mandate: IdempotencyKey, user: str) -> Clause:
     return (Lookup((_MANDATE, *mandate, user)),)
 
 
+def by_receipt(reference: str, bank: str = "") -> Clause:
+    """Like `by_bank`, but select only the candidates for a receipt's reference, such as ``042-917``."""
+    return _at_either_bank(_RECEIPT_TERMS[int(reference.replace("-", "")) % len(_RECEIPT_TERMS)], bank)
+
+
 def _at_either_bank(term: Term, bank: str) -> Clause:
     return (Lookup(term, payer_bank=bank), Lookup(term, payee_bank=bank)) if bank else (Lookup(term),)
 
@@ -189,7 +203,7 @@ def list_postings(
     by_shape = defaultdict[tuple[int, bool, bool, bool, str, str], dict[Term, list[int]]](
         lambda: defaultdict(list)
     )
-    committed = Outcome.COMMITTED
+    committed, receipt_count = Outcome.COMMITTED, len(_RECEIPT_TERMS)
     for decision in decisions:
         transaction, position = decision.transaction, decision.sequence - first_sequence
         payer, payee, is_committed = transaction.payer, transaction.payee, decision.outcome is committed
@@ -204,6 +218,9 @@ def list_postings(
         ]
         terms[_EVERY_DECISION].append(position)
         terms[transaction.amount_minor].append(position)
+        if transaction.kind in LISTED:
+            number = reference_number(format_transaction_id(*transaction.key))
+            terms[_RECEIPT_TERMS[number % receipt_count]].append(position)
         if is_committed and not transaction.other_initiator:
             terms[_PAYER, payer].append(position)
             terms[_PAYEE, payee].append(position)

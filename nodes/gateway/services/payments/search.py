@@ -5,8 +5,8 @@ combined with a user or an end-to-end ID needs two. If both terms are common but
 cannot skip many decisions. Such a search therefore returns a cursor after `_STEPS_MAX` steps, even if its page is
 not full.
 
-A receipt's reference is the exception: it is computed for each decision that meets the other conditions, until
-`limit_scan` ends the page. Indexing it would add two hashes and an entry at every level to each payment.
+The term of a receipt's reference only narrows the search within each leaf of the index. That search therefore goes
+on until `limit_scan` ends the page.
 """
 
 import time
@@ -85,9 +85,8 @@ async def find_page(
         limit = min(size - len(found), _PAGE_MAX) + 1
         more, rest = await engine.read(partial(_step, request, query, rest, limit))
         found += [decision for decision in more if decision.transaction.kind in kinds and is_visible(decision)]
-        if request.short_reference and should_stop(found):
-            break
-        if len(found) > size or not rest or (step == _STEPS_MAX and len(query.clauses) > 1):
+        is_spent = should_stop(found) if request.short_reference else step == _STEPS_MAX and len(query.clauses) > 1
+        if len(found) > size or not rest or is_spent:
             break
     if len(found) > size:
         return found[:size], found[size - 1].sequence
@@ -121,6 +120,8 @@ def _to_query(request: pb.SearchPaymentsRequest, kinds: Collection[Kind]) -> ter
         clauses.append(terms.by_end_to_end_id(request.end_to_end_id, request.user, request.bank))
     elif request.user:
         clauses.append(terms.by_user(request.user, request.bank))
+    if request.short_reference:
+        clauses.append(terms.by_receipt(request.short_reference, request.bank))
 
     def is_wanted(category: terms.Category) -> bool:
         if category.kind not in kinds or (request.short_reference and category.kind not in LISTED):

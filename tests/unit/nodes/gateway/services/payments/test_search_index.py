@@ -419,7 +419,17 @@ async def test_a_search_for_a_sale_examines_a_limited_number_and_skips_none(gate
     for sale in list(shop_sales)[::-5][::-1]:
         pages = await find_sales(gateway, short_reference(sale))
         assert list(chain(*pages)) == [sale]
-    assert pages[:2] == [[], []]
+    assert pages[0] == []
+
+
+async def test_a_search_for_a_receipt_checks_only_a_few_decisions(gateway, shop_sales, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.payments.search.start_scan", lambda: lambda: True)
+    read_keys = AsyncMock(wraps=gateway.store.search_tables.read_keys)
+    monkeypatch.setattr(gateway.store.search_tables, "read_keys", read_keys)
+    sale, decision = shop_sales.popitem()
+    request = operator_pb2.SearchPaymentsRequest(short_reference=short_reference(sale))
+    assert [it.sequence for it in (await search_payments(gateway, request)).payments] == [decision.sequence]
+    assert 0 < sum(len(call.args[0]) for call in read_keys.call_args_list) < len(gateway.log) / 30
 
 
 async def test_a_search_goes_on_until_it_has_found_the_oldest_sale(gateway, shop_sales, monkeypatch):
@@ -463,7 +473,7 @@ async def test_a_database_without_the_index_gets_it_when_it_is_opened(gateway, m
     monkeypatch.setattr(tree, "FANOUT", 4)
     await gateway.write(random_log(2, 700))
     await gateway.stop()
-    gateway.sql("DELETE FROM search_index; DELETE FROM ended_request")
+    gateway.sql("DELETE FROM search_index")
     await gateway.restart()
     assert (await gateway.store.search_tables.read_state()).last_sequence == 688
     await check_requests(gateway, Random(0), SHOP)
@@ -488,20 +498,6 @@ async def test_an_audit_of_the_database_finds_a_changed_index(gateway, monkeypat
     gateway.sql(statement)
     [error] = await audit_errors(gateway)
     assert "search_index" in error
-
-
-async def test_an_index_that_an_earlier_release_has_begun_answers_every_search(gateway, monkeypatch):
-    monkeypatch.setattr(tree, "FANOUT", 4)
-    log = random_log(2, 700)
-    with monkeypatch.context() as earlier:
-        earlier.setattr(tree, "compress_rows", lambda rows: [tree.IndexRow(*row) for row in rows.items()])
-        await gateway.write(log[:300])
-    await gateway.restart()
-    await gateway.write(log[300:])
-    await check_payments(gateway, Random(0), SHOP)
-    await check_requests(gateway, Random(0), SHOP)
-    await check_events(gateway, Random(0), "user1")
-    assert await audit_errors(gateway) == []
 
 
 async def test_a_search_fails_instead_of_overlooking_a_row_that_is_damaged(gateway, monkeypatch):

@@ -1,0 +1,2 @@
+-- See nodes/storage/search/terms.py. The gateway rebuilds the index, with the terms of the receipts' references.
+TRUNCATE search_index;
