@@ -10,6 +10,7 @@ Unicode's property Default_Ignorable_Code_Point; RFC 5892, appendix A, and The U
 import re
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 
 from idna import valid_contextj
@@ -148,7 +149,7 @@ def takes_new_name(old: Merchant | None, new: Merchant | None) -> bool:
 def _skeletons(name: str) -> set[str]:
     """Return the forms in which a name is compared. A capital I may stand for an i, or imitate a small L."""
     name = unicodedata.normalize("NFKD", name)
-    return {_letters(form.casefold()).translate(_LOOKALIKES) for form in (name, _CAPITAL_I.sub("l", name))}
+    return {_letters(form.casefold()).translate(_LOOKALIKES) for form in {name, _CAPITAL_I.sub("l", name)}}
 
 
 def _letters(name: str) -> str:
@@ -180,6 +181,7 @@ def _shapes_letters(name: str, index: int) -> bool:
     return bool(_JOINER_BEFORE_VIRAMA.match(name, index - 1)) or valid_contextj(name, index)
 
 
+@lru_cache(4096)
 def _script(character: str) -> str:
     return unicodedata.name(character, "").partition(" ")[0]
 
