@@ -199,7 +199,7 @@ def test_a_dismissal_keeps_the_other_entry_of_its_pair(site, dismissed):
 
 @pytest.mark.parametrize("is_dismissed_later", [False, True])
 @pytest.mark.parametrize("credit_is", ["kept", "discarded", "unknown"])
-def test_a_recall_still_stops_the_payouts_unless_its_deposit_is_discarded(site, credit_is, is_dismissed_later):
+def test_a_recall_still_stops_the_payouts_and_its_credit(site, credit_is, is_dismissed_later):
     credit = replace(transfer_of(80), is_reversed=True, reversal_date="2027-01-05")
     reversal = replace(transfer_of(80), id="f" * 32, is_credit=False, is_reversal=True)
     if credit_is != "unknown":
@@ -216,7 +216,9 @@ def test_a_recall_still_stops_the_payouts_unless_its_deposit_is_discarded(site, 
     go_back(site)
     with open_store(site.paths["gateway"]) as store:
         stopping = run_without_loop(store.tables.bank_transfers.read_against_payouts("SBI", 9))
-    assert stopping == ([] if credit_is == "discarded" else [reversal])
+    assert stopping == [reversal]
+    states = {"kept": State.CREDITED, "discarded": State.REVERSED, "unknown": State.MATCHED}
+    assert state_on_upload(site, 80) is states[credit_is]
 
 
 @pytest.mark.parametrize("has_earlier_backup", [True, False])
