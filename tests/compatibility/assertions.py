@@ -3,7 +3,7 @@
 from collections import Counter
 
 from interbank.v1 import feed_pb2, feed_pb2_grpc
-from tests.compatibility import treasury
+from tests.compatibility import books, treasury
 from tests.compatibility.recording import deposit_statement, log_in, undo_sale
 
 
@@ -52,6 +52,15 @@ def assert_has_treasury(cluster, recorded, *, is_whole=True):
                 assert only_fields_of(recorded[name], found[name]) == recorded[name], name
 
 
+def assert_has_books(cluster, recorded, *, is_whole=True):
+    """Compare with ``recorded``, which is None for a release before 4.0."""
+    if recorded:
+        found = books.observe(cluster, is_whole=is_whole)
+        assert any(name.startswith("rcl_") for name in found)
+        for name in recorded if is_whole else found.keys() & recorded.keys():
+            assert only_fields_of(recorded[name], found[name]) == recorded[name], name
+
+
 def assert_closed_window_can_be_signed(cluster):
     unsigned = cluster.report("books", "4", "--bank=HDFC")
     signed = cluster.report("books", "4", "--bank=HDFC", "--sign", "--allow-unresolved", "--yes", "--by=dave")
@@ -71,9 +80,9 @@ def _assert_same_books(recorded, found, *, is_closed):
     assert now == then
 
 
-def _read_figures(books):
-    figures = Counter({name: int(total) for name, total in books.items() if name != "lines"})
-    for line in books["lines"]:
+def _read_figures(page):
+    figures = Counter({name: int(total) for name, total in page.items() if name != "lines"})
+    for line in page["lines"]:
         figures[line["code"].removeprefix("RECONCILIATION_LINE_")] = int(line["amount_minor"])
     return figures
 

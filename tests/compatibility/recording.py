@@ -17,6 +17,7 @@ from uuid import UUID
 import grpc
 import psycopg
 import yaml
+from msgspec.structs import replace
 
 import interbank
 from interbank.names import Identity, PeerKind, payment_id_from_key
@@ -38,17 +39,18 @@ from interbank.v1 import (
 )
 from nodes.common.files import atomic_write
 from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.models import LOST_MEMO, Kind
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.pki.certificates import ensure_certificates
 from orchestrator.pki.hmac_keys import write_hmac_key
 from orchestrator.supervisor.postmaster import find_programs
-from tests.compatibility import treasury
+from tests.compatibility import books, treasury
 from tests.compatibility.lost_machine import record_lost_machine
 from tests.support import camt
 from tests.support.authenticator import Authenticator
 from tests.support.cluster_files import set_database
-from tests.support.every_kind import authorization, write_history
+from tests.support.every_kind import authorization, order, write_history
 from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.openapi import current_document
@@ -140,7 +142,9 @@ def _make_history(cluster: RunningCluster) -> dict:
     folder = ClusterFolder(cluster.folder)
     write_history(folder.state, CURRENCY)
     stopped, still_open = InProcessCluster(folder.state, CURRENCY), authorization(10, _YEAR_2200_US, CURRENCY)
-    assert stopped.submit(still_open).decision.is_committed
+    deposit = order(Kind.DEPOSIT, "bob", 9, currency=CURRENCY)
+    rescued = replace(deposit, payer_bank="HDFC", payee_bank="HDFC", memo=LOST_MEMO)
+    assert all(stopped.submit(transaction).decision.is_committed for transaction in (still_open, rescued))
     stopped.stop()
     _go_back(cluster)
     cluster.run("up", "--wait", "60s")
@@ -164,12 +168,14 @@ def _make_history(cluster: RunningCluster) -> dict:
         cluster.run("user", "set", "bob", "--display-name", "Bob Müller", "--contact", "bob@campus.example")
         cluster.run("user", "add", "desk", "--invite", "--account", "HDFC", "--merchant", "Desk", "--cashier")
         assert len(deposit_statement(cluster)["credited"]) == 1
+        books.write_before_backup(cluster)
         treasury.write_before_backup(cluster)
         cluster.run("backup", "backups/full")
         cluster.run("user", "add", "frank", "--invite", "--account", "HDFC", "--display-name", "Frank Öztürk")
         checkout = _make_checkout(cluster, client) | {"till": _pair_till(cluster)}
         _sell(cluster, checkout["till"], client)
         assert undo_sale(cluster, checkout["till"]).outcome == payment_pb2.OUTCOME_COMMITTED
+        books.write_after_backup(cluster)
         treasury.write_after_backup(cluster)
         mistake = client.pay("alice@ICICI", "bob@HDFC", "0.10", CURRENCY)
         cluster.run("payment", "refund", mistake.transaction_id, "--reason", "wrong stall", "--by", "dave")
@@ -178,6 +184,7 @@ def _make_history(cluster: RunningCluster) -> dict:
         paths = "/v1/payments?limit=100", "/v1/balances", "/v1/events?limit=100", ENDPOINTS
         responses = {path: bob.call("GET", path) for path in paths}
     responses["treasury"] = treasury.observe(cluster, is_whole=True)
+    responses["books"] = books.observe(cluster, is_whole=True)
     cluster.run("down")
     return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
 

@@ -7,6 +7,7 @@ import pytest
 from tests.compatibility import RECORDINGS
 from tests.compatibility.assertions import (
     assert_closed_loop_continues,
+    assert_has_books,
     assert_has_display_names,
     assert_has_treasury,
     assert_passes_audit,
@@ -25,6 +26,7 @@ def assert_has_recorded_history(cluster, recording, *, is_whole=True):
     cluster.run("up", "--wait", "60s")
     responses = json.loads(read(recording / "responses.json.gz"))
     assert_has_treasury(cluster, responses.get("treasury"), is_whole=is_whole)
+    assert_has_books(cluster, responses.get("books"), is_whole=is_whole)
     with Customer(cluster, "alice") as alice, Customer(cluster, "bob") as bob:
         assert alice.log_in()
         assert bob.log_in()

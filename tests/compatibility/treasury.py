@@ -31,11 +31,12 @@ def write_before_backup(cluster: RunningCluster) -> None:
     cluster.run("account", "deposit", "desk@HDFC", "50", "--cash", "--id=float", "--reason=float")
     with connect_gateway(load_config(cluster.folder / "cluster.yaml")) as gateway:
         hand_in = cash_pb2.HandInCashRequest(account="desk@HDFC", amount_minor=2000, actor="dave", reason="Monday")
+        hand_in.write_off_minor = 1000
         gateway.call(hand_in)
         cluster.run("user", "add", "cafe", "--invite", "--account=HDFC=12.50", "--merchant=Café Müller")
         cluster.run("user", "iban", "cafe", "--set", _STALL_IBAN, "--account-holder=Café Müller")
         cluster.run("settlement", "close", "4")
-        _pay_out(cluster, "--stalls=4", "--exclude=shop@HDFC")
+        _pay_out(cluster, "--stalls=4", "--exclude=shop@HDFC", "--no-order-waits")
         [payout] = list_payouts(gateway, ListPayoutsRequest(user="cafe"))
     day = f"{payout.withdrawn_at.ToDatetime():%F}"
     entries = camt.payout_debit(day, "12.50", payout.end_to_end_id, _STALL_IBAN), camt.booking(day, "-2", "fee")

@@ -10,7 +10,7 @@ from tests.deployments.guide import Guide
 from tests.deployments.payer import Payer
 from tests.deployments.rig import NEW, NOW, OLD, settings_for
 
-IMAGE, OLD_IMAGE = "registry.example.org/interbank:3", "registry.example.org/interbank:2"
+IMAGE, OLD_IMAGE = "registry.example.org/interbank:4", "registry.example.org/interbank:2"
 GUIDE = Guide("docs/how-to/kubernetes.md", {"--timeout 24h": "--timeout 3m", "--timeout 10m": "--timeout 4m"})
 SAFEGUARDS = "second_approver: false\nrequire_staff_passkeys: false\n"
 CLUSTER_YAML = """

@@ -16,7 +16,7 @@ CHECKOUT, IMAGE = "/opt/replicas", "registry.example.org/interbank:replicas"
 AS_OPERATOR = {"cwd": "/srv/replicas", "env": {"KUBECONFIG": "/root/replicas.kubeconfig"}}
 GUIDE = Guide(
     "docs/how-to/kubernetes.md",
-    {"registry.example.org/interbank:3": IMAGE, "--namespace payments": "--namespace replicas"},
+    {"registry.example.org/interbank:4": IMAGE, "--namespace payments": "--namespace replicas"},
 )
 REPLICATION = Guide("docs/how-to/replication.md", {"kubectl drain": "kubectl drain --pod-selector story=replicas"})
 MAINTENANCE = "Restart pods and drain workers on Kubernetes"

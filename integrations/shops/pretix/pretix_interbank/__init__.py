@@ -7,7 +7,7 @@
 - signals.py runs the periodic task, and cancels the payment links of expired orders.
 """
 
-__version__ = "1.2.0"
+__version__ = "1.2.1"
 
 PROVIDER = "interbank"
 """The identifier under which pretix stores this provider's payments, refunds and settings."""
