@@ -36,7 +36,7 @@ def export() -> None:
 
     \b
     Examples:
-      cluster export kubernetes --image registry.example.org/interbank:3
+      cluster export kubernetes --image registry.example.org/interbank:4
       cluster export SBI          # short for: cluster export bank SBI
     """
 
@@ -124,7 +124,7 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
 
     \b
     Examples:
-      cluster export kubernetes --image registry.example.org/interbank:3
+      cluster export kubernetes --image registry.example.org/interbank:4
     """
     from orchestrator.deploy.kubernetes import export_kubernetes
 

@@ -8,7 +8,7 @@
     sqlite/ postgresql/      its databases: the files, and the dumps after a move to PostgreSQL
     outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
     recovery/                its commit log and its backups, without private keys
-    responses.json.gz        its HTTP API's responses by path, the facts of `treasury` and `books`, and ids and keys
+    responses.json.gz        its HTTP API's responses by path, the facts of `treasury` and `books`, and API keys
     lost-machine/            another cluster's key files, with test keys, and its restic repository
 
 3.0.1/ is the only recording of the gateway's schema 19. In lost-machine/, 2.0 has a backup and a commit log
