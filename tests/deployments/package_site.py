@@ -179,13 +179,13 @@ class Server(Host):
         self.run(f"ln -sfn nothing /share/disks/{self.number}.slot && umount --lazy /mnt/second")
 
 
-def build_package() -> Path:
-    """Return the package that `make deb` builds from the working tree on a test host. It is built only once."""
+def build_package(release: str = NEW) -> Path:
+    """Return the package that `make deb` builds from a release on a test host. It is built only once."""
 
     def build(rig: Rig) -> Path:
-        download_wheels(NEW, "3.15", CACHE / "wheels")
+        download_wheels(release, "3.15" if release == NEW else "3.13", CACHE / "wheels")
         host = rig.host(1, "plain")
-        host.check_out(NEW, "/root/interbank")
+        host.check_out(release, "/root/interbank")
         host.run(f"{_APT}\napt-get update && apt-get install -y --no-install-recommends make dpkg-dev git")
         host.run(
             "git init --quiet && git add --all && make deb && cp -r dist /share", "/root/interbank", timeout=900
@@ -194,5 +194,5 @@ def build_package() -> Path:
 
     files = "git ls-files -zco --exclude-standard ':!tests' ':!docs' | xargs -0 sha256sum"
     inputs = subprocess.run(files, shell=True, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    (package,) = cached("package", inputs, build).glob("*.deb")
+    (package,) = cached("package", inputs if release == NEW else release, build).glob("*.deb")
     return package

@@ -24,8 +24,8 @@ OLD, NEW = "2.0", "new"
 OLD_COMMIT = "c767c733"
 UNPACKAGED = "3.1"
 """The last release without a Debian package. Only `Host.check_out` accepts it."""
-CLIENT = "3.2"
-"""The oldest release whose client library must keep working."""
+CLIENT = PACKAGED = "3.2"
+"""The oldest release whose client library must keep working, and the first one with a Debian package."""
 _COMMITS = {OLD: OLD_COMMIT, UNPACKAGED: "2830091d", CLIENT: "6b6b0ea41"}
 
 HERE = Path(__file__).resolve().parent

@@ -1,12 +1,19 @@
-"""An installation of release 3.1 moves to the package, which is upgraded and removed. Each test is one stage."""
+"""An installation of release 3.1 moves to the package, which is upgraded and removed. Each test is one stage.
 
+Another server then upgrades from the package of release 3.2.
+"""
+
+import json
 import re
 
 import pytest
 
+from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.closed_loop.top_up import reference_of
 from tests.deployments.guide import Guide
 from tests.deployments.package_site import HOME, NAMES, Site, build_package
-from tests.deployments.rig import UNPACKAGED
+from tests.deployments.rig import PACKAGED, UNPACKAGED
+from tests.support import camt
 
 GUIDE = Guide("docs/how-to/upgrading.md", {"apt install": "apt install -y"})
 YES = {r"\[y/n\]": "y"}
@@ -33,6 +40,11 @@ INSTALL_UNPACKAGED = f"""
     sudo systemctl reload nginx
     sudo cp {CAMPUS}/host/payments.service /etc/systemd/system
     sudo systemctl enable --now payments
+"""
+INSTALL_PACKAGED = f"""
+    sudo cluster install --yes --name "Campus Pay" --currency EUR --time-zone Europe/Berlin --bank UNION \\
+        --public-url {MEMBERS} --staff-public-url {STAFF} --iban {camt.IBAN} --account-holder "Student Union" \\
+        --commit-log /mnt/second/payments/commit-log --backup-directory {BACKUPS} --offsite none
 """
 MIGRATION = """
     last=$(ls nodes/storage/sqlite/migrations/gateway | tail -1)
@@ -175,10 +187,10 @@ def test_an_upgrade_serves_and_keeps_its_backup_from_retention(site, server):
     require_service(site, server)
 
 
-def go_back(server, package):
+def go_back(server, package, folder=CAMPUS):
     assert follow(server, "Go back", 0, OLD=package).returncode, "the databases have been migrated"
     succeed(follow(server, "Go back", 1, VERSION=version(server)))
-    server.run(f"rm -r {CAMPUS}/state.newer")
+    server.run(f"rm -r {folder}/state.newer")
 
 
 def test_going_back_keeps_the_payments_that_the_old_release_can_read(site, server, package):
@@ -255,3 +267,57 @@ def test_a_purge_deletes_the_whole_program_and_no_data(site, server, package):
     server.type(f"sudo apt install -y ./{package} && sudo cluster install", YES)
     assert pay(server) == 40
     require_service(site, server)
+
+
+@pytest.fixture(scope="module")
+def packaged(site, server):
+    """Return a server that has the packages of release 3.2 and of the working tree in the administrator's home."""
+    server.cut()
+    site.point_names_at(packaged := site.server(3))
+    for file in build_package(PACKAGED), build_package():
+        packaged.upload(file)
+    return packaged
+
+
+def report(server, command):
+    return json.loads(server.attempt(f"cluster {command} -o json").stdout)
+
+
+def upload_statement(server):
+    """Return how many transfers a statement with Anna's top-up of €25 credits."""
+    server.write("/tmp/day.xml", camt.file_of(camt.entry(camt.detail(reference_of("anna@UNION")))).decode())
+    return len(report(server, "account deposit-statement /tmp/day.xml --yes")["credited"])
+
+
+def test_the_package_of_release_3_2_serves_a_history_that_fills_its_search_index(site, packaged):
+    packaged.type(f"sudo apt update && sudo apt install -y ./{build_package(PACKAGED).name}")
+    packaged.type(INSTALL_PACKAGED)
+    packaged.run(f"""
+        echo '{PASSWORD}' | cluster user add anna --account UNION
+        cluster user add cafe --invite --account UNION --merchant Café
+        (echo account,amount,id; seq -f cafe@UNION,1,gift-%g 1100) > /tmp/gifts.csv
+    """)
+    assert (upload_statement(packaged), pay(packaged)) == (1, 24)
+    packaged.run("cluster account deposit-file /tmp/gifts.csv --id gifts --reason gift --yes")
+    packaged.run("cluster settlement close 1")
+    require_service(site, packaged)
+
+
+def test_the_upgrade_from_release_3_2_migrates_that_history(site, packaged):
+    before = report(packaged, "payment ls --of anna")["payments"]
+    succeed(follow(packaged, "Upgrade the cluster", NEW=build_package().name))
+    assert packaged.run(f"readlink /proc/{supervisor_pid(packaged)}/exe").strip().endswith("python3.15")
+    for payment in before:
+        found = report(packaged, f"payment ls --reference {short_reference(payment['transaction_id'])}")
+        assert payment["transaction_id"] in [it["transaction_id"] for it in found["payments"]]
+    assert (len(before), upload_statement(packaged), pay(packaged)) == (2, 0, 23)
+    assert report(packaged, "books 1 --sign --allow-unresolved --yes")["signature"]
+    packaged.run("cluster backup && cluster recover --rehearse")
+    require_service(site, packaged)
+
+
+def test_going_back_to_release_3_2_keeps_the_payments_from_before_the_upgrade(site, packaged):
+    go_back(packaged, build_package(PACKAGED).name, "/srv/payments/cluster")
+    assert version(packaged) == "3.2.0"
+    assert pay(packaged) in (22, 23)
+    require_service(site, packaged)
