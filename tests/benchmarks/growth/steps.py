@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from orchestrator.output.errors import NEEDS_ATTENTION
-from tests.benchmarks.growth.pages import load_s
-from tests.benchmarks.growth.shop import TIMEOUT_S, require
+from tests.benchmarks.growth.pages import load_s, submit
+from tests.benchmarks.growth.shop import PASSWORD, TIMEOUT_S, require
 from tests.benchmarks.growth.visit import CASHIER, GUEST, MEMBER, OLD_TILL, STAFF, STALL, TILL, Visit
 
 _NO_RESULTS = 'class="empty'
@@ -51,6 +51,24 @@ def _page(who: str, path: str, expected: str = "", **options: Any) -> Step:
         return partial(load_s, visit.browser(who), path.format_map(visit), expected.format_map(visit))
 
     return Step(f"{who.capitalize()}: `{path}`", prepare, **options)
+
+
+def _form(who: str, path: str, expected: str, presses: int = 1, **typed: str) -> Step:
+    """Open a page, and press its form's button. The value of ``file`` is the name of a placeholder."""
+
+    def prepare(visit: Visit) -> Callable[[], None]:
+        values = {name: visit[text] if name == "file" else text for name, text in typed.items()}
+        values |= {"reason": "checked", "operator_password": PASSWORD}
+        browser, target = visit.browser(who), path.format_map(visit)
+
+        def send() -> None:
+            answer = submit(browser, target, values, presses)
+            require(expected in answer, f"the answer does not show {expected!r}: {answer[:500]}")
+
+        return send
+
+    what = typed.get("file", "").removeprefix("second_").replace("_", " ")
+    return Step(f"{who.capitalize()}'s form: `{path}`{what and f', with a {what}'}", prepare)
 
 
 def _route(who: str, line: str, body: Callable[[Visit], object] | None = None) -> Step:
@@ -248,6 +266,12 @@ STEPS = (
         lambda it: {"url": it.new_url, "payer_account": it.order["payer_account"]},
     ),
     _page(MEMBER, "/pay/{new_link}"),
+    # -- forms. A statement is only previewed here, because the command below imports it.
+    _form(MEMBER, "/to/{stall}@UNION", "short-reference", amount="0.02"),
+    _form(STAFF, "/top-ups", 'name="previewed"', file="statement_of_4400_entries"),
+    _form(STAFF, "/top-ups", "€30.00 in 3,000", 2, name="gifts", file="list_of_3000_accounts"),
+    _form(STAFF, "/users/_import/file", "has been imported", 2, file="second_list_of_5000_members"),
+    _form(STAFF, "/users/_leave/list", "100 members have left", 2, file="second_list_of_100_leavers"),
     # -- commands that change something
     _command("user set {other} --display-name 'Erika Neumann'", wait_target=0.5),
     _command("user leave --list {list_of_100_leavers} --reason graduated --yes", duration_target=0.15),

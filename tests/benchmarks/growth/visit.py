@@ -12,6 +12,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from functools import cached_property
 from pathlib import Path
+from random import Random
 from typing import Any
 from uuid import uuid4
 
@@ -134,9 +135,22 @@ class Visit:
         return self._write("leavers.csv", "name", self._members[-100:])
 
     @cached_property
+    def second_list_of_100_leavers(self) -> Path:
+        return self._write("leavers-2.csv", "name", self._members[-200:-100])
+
+    @cached_property
     def list_of_5000_members(self) -> Path:
-        rows = (f"new{number},{BANK},Erika Muster,new{number}@campus.example" for number in range(5000))
-        return self._write("members.csv", "name,bank,display_name,email", rows)
+        return self._write_members("a")
+
+    @cached_property
+    def second_list_of_5000_members(self) -> Path:
+        return self._write_members("b")
+
+    def _write_members(self, suffix: str) -> Path:
+        """Write a list in random order, whose names lie among those of all members."""
+        names = (name + suffix for name in Random(0).sample([*self._members, "m"], 5000))
+        rows = (f"{name},{BANK},Erika Muster,{name}@campus.example" for name in names)
+        return self._write(f"members-{suffix}.csv", "name,bank,display_name,email", rows)
 
     @cached_property
     def list_of_3000_accounts(self) -> Path:
