@@ -13,6 +13,7 @@ from msgspec import DecodeError, json, structs
 
 from interbank.sanitize import escape_unprintable
 from nodes.common.errors import CommandError
+from nodes.common.platform import open_memory_file
 from nodes.health.status import format_age
 from orchestrator.admin.monitoring.status import GATEWAY_DOWN
 from orchestrator.admin.storage.disks import is_in_memory, is_on_same_disk
@@ -192,10 +193,10 @@ class Installer:
     def _call(self, task: str, **changes: Any) -> Answer:
         """Run a task of `orchestrator.install.worker.Worker` as the service's user."""
         user = find_user()
-        with os.fdopen(os.memfd_create("job"), "w+b") as job:
-            job.write(json.encode(structs.replace(self._job, task=task, **changes)))
-            job.seek(0)
-            with start_detached(
+        order = json.encode(structs.replace(self._job, task=task, **changes))
+        with (
+            os.fdopen(open_memory_file(order), "rb") as job,
+            start_detached(
                 [sys.executable, "-I", "-m", "orchestrator.install.worker", str(job.fileno())],
                 stdin=None if task == "recover" else subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
@@ -204,13 +205,14 @@ class Installer:
                 env=make_environment(user),
                 umask=0o077,
                 **as_user(user),
-            ) as process:
-                try:
-                    output = process.communicate()[0]
-                except KeyboardInterrupt:
-                    process.terminate()
-                    process.communicate()
-                    raise
+            ) as process,
+        ):
+            try:
+                output = process.communicate()[0]
+            except KeyboardInterrupt:
+                process.terminate()
+                process.communicate()
+                raise
         try:
             answer = json.decode(output, type=Answer)
         except DecodeError:

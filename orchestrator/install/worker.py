@@ -20,7 +20,7 @@ from msgspec import Struct, json, structs
 from interbank.names import split_address
 from nodes.common.errors import CommandError, ConfigError
 from nodes.common.files import atomic_write
-from nodes.common.platform import set_parent_death_signal
+from nodes.common.platform import descriptor_path, open_memory_file, set_parent_death_signal
 from nodes.security.mail_server import LoginRefused, MailError, MailSettings
 from nodes.storage.errors import DatabaseError
 from orchestrator.admin.storage.disks import find_backup_directory, read_backup_place
@@ -69,7 +69,7 @@ class Worker:
 
     def __init__(self, job: Job) -> None:
         self._job, self._folder = job, ClusterFolder(Path(job.directory))
-        self._key_file = _keep_in_memory(job.keys or b"")
+        self._key_file = descriptor_path(open_memory_file(job.keys or b""))
 
     def inspect(self) -> Answer:
         """Report the facts, and change nothing."""
@@ -180,7 +180,8 @@ class Worker:
         password = f"{self._job.answers[0]}\n".encode()
         advice = f"The settings are in {self._folder.config}. To postpone mail, give an empty password"
         try:
-            is_accepted = _can_log_in(replace(mail, password_file=_keep_in_memory(password)))
+            password_file = descriptor_path(open_memory_file(password))
+            is_accepted = _can_log_in(replace(mail, password_file=password_file))
         except MailError as error:
             raise CommandError(f"{error}, and repeat this command. {advice}") from None
         if not is_accepted:
@@ -227,12 +228,6 @@ class Worker:
             if DIRECTORY.exists():
                 DIRECTORY.rmdir()
             DIRECTORY.symlink_to(root)
-
-
-def _keep_in_memory(secret: bytes) -> Path:
-    descriptor = os.memfd_create("secret")
-    os.write(descriptor, secret)
-    return Path(f"/proc/self/fd/{descriptor}")
 
 
 def _can_log_in(mail: MailSettings) -> bool:
