@@ -19,6 +19,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+from packaging.markers import Marker
+
 OLD, NEW = "2.0", "new"
 """The oldest release from which users can upgrade, and the working tree with its uncommitted changes."""
 OLD_COMMIT = "c767c733"
@@ -213,7 +215,15 @@ def _requirements(release: str) -> str:
 
 def download_wheels(release: str, python: str, folder: Path) -> None:
     with tempfile.NamedTemporaryFile("w") as file, _lock(CACHE / f"wheels-{python}.lock"):
-        Path(file.name).write_text(_requirements(release))
+        # pip would evaluate the markers for the Python that runs it.
+        target = {"python_version": python, "python_full_version": f"{python}.0"}
+        Path(file.name).write_text(
+            re.sub(
+                r"(?<= ; ).*(?= \\)",
+                lambda marker: f"os_name {'!=' if Marker(marker[0]).evaluate(target) else '=='} ''",
+                _requirements(release),
+            )
+        )
         options = ["--only-binary=:all:", "--no-deps", f"--python-version={python}", f"--dest={folder}"]
         command = [sys.executable, "-m", "pip", "download", *options, "--requirement", file.name]
         # Reading the index is slow, and the two releases share most of their wheels.
