@@ -12,7 +12,7 @@ from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.closed_loop.top_up import reference_of
 from tests.deployments.guide import Guide
 from tests.deployments.package_site import HOME, NAMES, Site, build_package
-from tests.deployments.rig import PACKAGED, UNPACKAGED
+from tests.deployments.rig import CACHE, PACKAGED, UNPACKAGED, download_wheels
 from tests.support import camt
 
 GUIDE = Guide("docs/how-to/upgrading.md", {"apt install": "apt install -y"})
@@ -132,6 +132,7 @@ def require_service(site, server):
 
 def test_release_3_1_serves_from_a_checkout(site, server):
     site.point_names_at(server)
+    download_wheels(UNPACKAGED, "3.13", CACHE / "wheels")
     server.check_out(UNPACKAGED, "/opt/interbank")
     server.type(INSTALL_UNPACKAGED)
     cluster = f"{AS_PAYMENTS} ./cluster"
