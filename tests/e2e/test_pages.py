@@ -1941,6 +1941,7 @@ def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_
         f"{anna}@HDFC",
         "anna schmidt",
         "Anna Sauer",
+        "Ánna Šimon",
     ):
         assert find(text) == [paid.transaction_id], text
     day = client.payment(paid.transaction_id).created_at.astimezone(ZoneInfo(cluster.config.time_zone)).date()

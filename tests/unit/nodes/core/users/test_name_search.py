@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodes.core.users.name_search import NameSearch
+from nodes.core.users.name_search import NameSearch, is_same_name
 
 
 @pytest.mark.parametrize(
@@ -77,3 +77,16 @@ def test_other_letters_still_tell_names_apart(names):
 
 def test_a_word_does_not_run_from_one_of_a_persons_names_into_the_next():
     assert not NameSearch("annbell").matches("ann", "Bell")
+
+
+@pytest.mark.parametrize(
+    ("name", "same", "other"),
+    [
+        ("Jürgen M.", ["Juergen M.", "jurgen m"], ["Jürgen", "Jürgen N.", ""]),
+        ("Juergen M.", ["Jürgen M.", "Jurgen M."], []),
+        ("Anna Ö.", ["Anna O.", "Anna Oe"], ["Hanna Ö."]),
+        ("", [], ["", "."]),
+    ],
+)
+def test_a_whole_name_equals_only_its_own_spellings(name, same, other):
+    assert [text for text in same + other if is_same_name(name, text)] == same
