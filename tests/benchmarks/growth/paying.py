@@ -161,7 +161,7 @@ def measure_rate(histories: Sequence[History], settings: Settings) -> Iterator[F
 # -- beside readers -------------------------------------------------------------------
 
 
-class _Readers:
+class Readers:
     """Callers who page through their histories without a pause. They do not decode the pages, to spare the CPU."""
 
     def __init__(self, stub: payment_pb2_grpc.PaymentServiceAsyncStub, tokens: Sequence[str]) -> None:
@@ -178,6 +178,14 @@ class _Readers:
         self._is_reading = False
         await asyncio.gather(*self._tasks)
 
+    def beside(self, runner: asyncio.Runner, measure: Callable[[], Slice]) -> Slice:
+        """Read during a measurement whose payers use the same ``runner``."""
+        runner.run(self.start())
+        try:
+            return measure()
+        finally:
+            runner.run(self.stop())
+
     async def _read(self, token: str) -> None:
         request = pb.ListPaymentsRequest(page_size=_READ_PAGE_SIZE)
         while self._is_reading:
@@ -193,7 +201,7 @@ class _Readers:
                 self.pages += 1
 
 
-async def _log_in_readers(shop: Shop, users: Sequence[str], channels: AsyncExitStack) -> _Readers:
+async def log_in_readers(shop: Shop, users: Sequence[str], channels: AsyncExitStack) -> Readers:
     tls = shop.load_tls()
     channel = dial(shop.address, tls, Identity(tls.identity.cluster, PeerKind.GATEWAY))
     stub = payment_pb2_grpc.PaymentServiceStub(await channels.enter_async_context(channel))
@@ -201,7 +209,7 @@ async def _log_in_readers(shop: Shop, users: Sequence[str], channels: AsyncExitS
         user: await stub.Login(pb.LoginRequest(user=user, password=PASSWORD), wait_for_ready=True)
         for user in set(users)
     }
-    return _Readers(stub, [logins[user].token for user in users])
+    return Readers(stub, [logins[user].token for user in users])
 
 
 def measure_readers(history: History, settings: Settings) -> Iterator[Figure]:
@@ -216,18 +224,11 @@ def measure_readers(history: History, settings: Settings) -> Iterator[Figure]:
     ):
         channels = AsyncExitStack()
         stack.callback(lambda: runner.run(channels.aclose()))
-        readers = {name: runner.run(_log_in_readers(shop, users, channels)) for name, users in groups.items()}
-
-        def beside(group: _Readers) -> Slice:
-            runner.run(group.start())
-            try:
-                return payers.singly(settings.slice_s)
-            finally:
-                runner.run(group.stop())
-
-        contestants = {name: partial(beside, group) for name, group in readers.items()}
-        payers.singly(settings.slice_s)
-        slices = alternate({"none": partial(payers.singly, settings.slice_s), **contestants}, settings.rounds)
+        readers = {name: runner.run(log_in_readers(shop, users, channels)) for name, users in groups.items()}
+        pay = partial(payers.singly, settings.slice_s)
+        contestants = {name: partial(group.beside, runner, pay) for name, group in readers.items()}
+        pay()
+        slices = alternate({"none": pay, **contestants}, settings.rounds)
     yield Figure(
         "Payment rate of a single payer (payments/s)", history.payments, median(slices["none"]).payments_per_s
     )

@@ -19,7 +19,7 @@ from tests.benchmarks.growth.answers import read_answers
 from tests.benchmarks.growth.figures import Figure, Settings, format_number
 from tests.benchmarks.growth.shop import History, require
 from tests.benchmarks.growth.steps import STEPS, Step
-from tests.benchmarks.growth.visit import PAYEE, PAYER, Visit
+from tests.benchmarks.growth.visit import PAYEE, PAYER, Visit, fund_payer
 from tests.benchmarks.slices import node_pids
 
 _INTERVAL_S = 0.05
@@ -75,8 +75,7 @@ def _time_steps(history: History, steps: Sequence[Step], problems: list[str]) ->
         # With the longer deadlines of the other sections, no slow page would fail, and no payment either.
         shop.folder.config.write_text(shop.folder.config.read_text().replace(", payment_timeout: 30s", ""))
         shop.serve()
-        shop.run("user", "set", PAYER, "--per-day", "10000")
-        shop.run("account", "deposit", f"{PAYER}@{BANK}", "2000", "--id", "payer", "--reason", "top-up")
+        fund_payer(shop)
         visit, gateway = Visit(history, shop, answers, clients), psutil.Process(node_pids(shop)[GATEWAY])
         payer = clients.enter_context(shop.connect(PAYER, renew=True))
         for step in steps:

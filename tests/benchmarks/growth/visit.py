@@ -44,6 +44,12 @@ _DAY = timedelta(days=1)
 _IBAN = "NL91ABNA0417164300"
 
 
+def fund_payer(shop: Shop) -> None:
+    """Let `PAYER` make 200,000 payments of a cent."""
+    shop.run("user", "set", PAYER, "--per-day", "10000")
+    shop.run("account", "deposit", f"{PAYER}@{BANK}", "2000", "--id", "payer", "--reason", "top-up")
+
+
 def _euros(amount_minor: int) -> str:
     return format_money(amount_minor, "EUR")
 
