@@ -51,6 +51,8 @@ class Progress:
         _stages.append(self)
         for stage in outer:
             stage.clear()  # A terminal has one line for progress.
+            # Otherwise, many short stages would add up to a long silence.
+            self._due_s = min(self._due_s, _stages[0]._started_s + _FIRST_ESTIMATE_S)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -93,6 +95,10 @@ class Progress:
         self._message = self._describe(now_s)
         self._printed = ""  # An estimate that has not changed still shows that the job is alive.
         self._draw()
+
+    def advance_to(self, done: int) -> None:
+        """Like `advance`, for a caller who knows the whole amount that is ``done``."""
+        self.advance(done - self._done)
 
     def track[Page: Sized](self, pages: Iterable[Page]) -> Iterator[Page]:
         """Yield ``pages``, and advance by the length of each page once the caller has processed it."""

@@ -86,6 +86,15 @@ def _parse_payment_id(text: str) -> str:
     return text.lower()
 
 
+def _parse_receipt_reference(text: str) -> str:
+    from nodes.core.closed_loop.short_references import parse_short_reference
+
+    if text and not parse_short_reference(text):
+        raise ValueError(f"{text!r} is not the six digits on a receipt, such as 664-846")
+    return text
+
+
+RECEIPT_REFERENCE = _parse_receipt_reference
 PAYMENT_ID = _parse_payment_id
 """The type of an argument that is a transaction ID or a UUID. A UUID is converted to lower case."""
 DURATION = Duration()

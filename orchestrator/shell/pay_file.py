@@ -75,9 +75,8 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
 
 def _pay(session: ShellSession, file: PaymentFile, report: Path, *, force: bool) -> tuple[Output, int]:
     try:
-        with Progress(total=file.count) as bar:
-            bar.update("Paying")
-            result = session.pay_file(file, force=force, progress=lambda done, _: bar.update("Paying", done))
+        with Progress("paying", file.count) as bar:
+            result = session.pay_file(file, force=force, progress=lambda done, _: bar.advance_to(done))
         is_written = _write_report(report, result.report())
     except KeyboardInterrupt, SystemExit:
         with suppress(OSError):  # after SIGHUP there is no terminal

@@ -92,6 +92,7 @@ def backup(
       cluster backup --into /mnt/backup --keep 5
       cluster backup --full-audit
     """
+    from nodes.common.progress import show_waiting
     from nodes.control.codes import BackupWarning
     from orchestrator.admin.money.audit import describe_money, describe_verdict
     from orchestrator.admin.storage.disks import explain_misplaced_backups, record_backup_place
@@ -110,9 +111,10 @@ def backup(
         target = click.get_current_context().with_resource(reserve_target(folder, config.backup_directory))
         keep, should_prune = keep or config.backups.keep, True
     target = (target or name_target(into or folder.backups.resolve())).absolute()
-    report, built_on, warnings = take_backup(
-        config, target, previous, full_audit=full_audit, from_scratch=from_scratch
-    )
+    with show_waiting("taking the backup"):
+        report, built_on, warnings = take_backup(
+            config, target, previous, full_audit=full_audit, from_scratch=from_scratch
+        )
     record_backup_place(config, target.parent)
     is_suspect = bool(warnings.keys() & {BackupWarning.HISTORY_REWRITTEN, BackupWarning.BANK_DISPUTED})
     pruned = Pruned()

@@ -15,7 +15,7 @@ from interbank.csv_writer import Dialect
 from nodes.common.errors import CommandError
 from nodes.common.local_time import parse_time, resolve_time, set_zone
 from orchestrator.cli.bank.connection import bank_options, connect
-from orchestrator.cli.options import PAYMENT_ID, dialect_option
+from orchestrator.cli.options import PAYMENT_ID, RECEIPT_REFERENCE, dialect_option
 from orchestrator.output.errors import AUDIT_FAILED
 
 if TYPE_CHECKING:
@@ -98,6 +98,7 @@ def bank_report(*, window: int | None, with_items: bool, output: str, dialect: D
 )
 @click.option(
     "--reference",
+    type=RECEIPT_REFERENCE,
     default="",
     metavar="DIGITS",
     help="List only the transactions with these six digits on their receipt, such as 664-846.",

@@ -20,6 +20,7 @@ from nodes.common.local_time import format_local, format_with_offset
 from orchestrator.cli.money.accounts import payment_refund, payment_void
 from orchestrator.cli.options import (
     PAYMENT_ID,
+    RECEIPT_REFERENCE,
     Group,
     bank_files_option,
     by_option,
@@ -109,6 +110,7 @@ def audit(
       cluster audit -o json | jq '.findings[]'
     """
     from interbank import ClientError
+    from nodes.common.progress import show_waiting
     from nodes.storage.errors import DamagedPage
     from orchestrator.admin.money.audit import (
         audit_running,
@@ -131,7 +133,8 @@ def audit(
                     if files
                     else partial(audit_running, config, outbox)
                 )
-                report = audit_with_checkpoint(checkpoint, run) if checkpoint else run(None)
+                with show_waiting("reading the records"):
+                    report = audit_with_checkpoint(checkpoint, run) if checkpoint else run(None)
             except ClientError as error:
                 if not watch:
                     raise
@@ -184,6 +187,7 @@ payment.add_command(payment_void)
 )
 @click.option(
     "--reference",
+    type=RECEIPT_REFERENCE,
     default="",
     metavar="DIGITS",
     help="List only the payments with this receipt reference, such as 664-846. The cluster must be running.",

@@ -82,5 +82,5 @@ def test_background_threads_respect_the_affinity_and_the_cpu_quota(tmp_path, mon
 @pytest.mark.skipif(not platform.IS_LINUX, reason="only the Debian package needs it")
 def test_a_memory_file_needs_no_support_from_the_build_of_python(monkeypatch):
     monkeypatch.delattr(os, "memfd_create", raising=False)
-    with open(platform.open_memory_file(b"secret"), "rb") as file:
+    with os.fdopen(platform.open_memory_file(b"secret"), "rb") as file:
         assert (file.read(), os.get_inheritable(file.fileno())) == (b"secret", False)

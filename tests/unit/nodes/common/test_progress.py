@@ -55,6 +55,12 @@ def test_a_wait_is_reported_without_any_update_except_while_a_stage_within_it_ru
     assert capsys.readouterr() == ("", "")
 
 
+def test_a_short_stage_is_reported_if_the_stage_around_it_is_long(capsys):
+    with Progress("auditing", now_s=lambda: -5.0):
+        work(2, [1])
+    assert capsys.readouterr().err == "copying: 1 s so far\n"
+
+
 def test_a_slow_start_does_not_distort_the_estimate(capsys: pytest.CaptureFixture[str]) -> None:
     work(4, [100, 110])
     assert capsys.readouterr().err == "copying: 1 min 40 s so far\ncopying: 50 %, about 20 s left\n"
