@@ -7,7 +7,7 @@ brings the real transfers back, and credits none twice, because a transfer's ID 
 
 A later dismissal is undone, because a thief may have made it. It may also be honest, and no step back returns
 money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it.
-A recall stays too, with its credit. Otherwise, that money could be credited or paid out before the recall returns.
+So does a transfer that was recalled. If its deposit is kept, the recall stays instead, and stops the payouts.
 
 The accounts and their corrections are the backup's. A record that the backup lacks is not counted until
 an upload contains it again, so that upload continues the backup's balance. An account that the backup lacks keeps
@@ -39,7 +39,7 @@ async def take_bank_transfers_back(
     no longer counted, or "".
     """
     undismissed, dropped_dates, started = [], set[str](), set[str]()
-    paired_ids, recalled_ids = await _find_timely_pairs(latest, at_us), await _find_recalls(latest)
+    paired_ids, recalled_ids = await _find_timely_pairs(latest, at_us), await _find_recalls(store, latest)
     async for change in latest.tables.snapshot([BANK_TRANSFER]):
         outcomes, kept = await load_outcomes(store, [transfer.row_id for transfer in change.rows]), []
         for now in change.rows:
@@ -97,16 +97,22 @@ async def _find_timely_pairs(latest: GatewayStore, at_us: int) -> set[str]:
     return credit_ids
 
 
-async def _find_recalls(latest: GatewayStore) -> set[str]:
-    """Return the IDs of the recalled credits, and of the recalls whose credits are unknown."""
-    changes = latest.tables.snapshot([BANK_TRANSFER])
-    return {it.credit_id or it.id async for change in changes for it in change.rows if may_recall_top_up(it)}
+async def _find_recalls(store: GatewayStore, latest: GatewayStore) -> set[str]:
+    """Return the IDs of the recalled credits that ``store`` has deposited, and of the recalls without a credit."""
+    ids = set[str]()
+    async for change in latest.tables.snapshot([BANK_TRANSFER]):
+        ids.update(it.id for it in change.rows if may_recall_top_up(it) and not it.is_reversed)
+        recalled = {it.row_id: it.id for it in change.rows if it.is_reversed and not it.is_reversal}
+        outcomes = await load_outcomes(store, recalled)
+        ids.update(recalled[row_id] for row_id, outcome in outcomes.items() if outcome.is_committed)
+    return ids
 
 
 def _may_be_repaid(transfer: BankTransfer) -> bool:
-    """Return whether an upload could credit a transfer whose money, as staff have said, has gone elsewhere."""
+    """Return whether an upload could credit a transfer that was recalled, or whose money staff have paid."""
     repaid = Disposition.SENT_BACK, Disposition.DEPOSITED_BY_HAND
-    return bool(transfer.reference) and any(answer.disposition in repaid for answer in transfer.answers)
+    is_repaid = any(answer.disposition in repaid for answer in transfer.answers)
+    return bool(transfer.reference) and (is_repaid or (transfer.is_credit and transfer.is_reversed))
 
 
 def _take_back(
@@ -136,7 +142,7 @@ def _take_back(
         return kept
     if (now.is_dismissed or now.is_reversed) and (outcome or not then):
         return replace(kept, is_possible_duplicate=True)
-    return replace(kept, is_listed=True) if now.is_listed or now.answers else kept
+    return replace(kept, is_listed=True) if now.is_listed or now.answers or now.is_reversed else kept
 
 
 async def reopen_bank_transfers(store: GatewayStore) -> None:

@@ -209,15 +209,11 @@ class Records:
         answered = [row for key, row in latest.rows.items() if answers[key]]
         paired = {row.entry.recalls for row in answered if row.entry.recalls}
         paired |= {row.entry.key for row in answered if row.is_dismissed_after_recall}
-        recalled, is_started = {row.entry.recalls for row in latest.rows.values()} - {None}, False
+        recalled, is_started = {row.entry.recalls for row in latest.rows.values()}, False
         for key, row in latest.rows.items():
             is_timely = key in credited_ids or answers[key] or paired & {row.entry.key, row.entry.recalls}
             is_repaid = any(answer in ("SENT_BACK", "DEPOSITED_BY_HAND") for _, answer in row.answers)
-            if (
-                is_timely
-                or (is_repaid and row.entry.key.reference)
-                or recalled & {row.entry.key, row.entry.recalls}
-            ):
+            if is_timely or ((is_repaid or row.entry.key in recalled) and row.entry.key.reference):
                 kept = self.rows.setdefault(key, Row(row.entry, is_counted=False))
                 kept.answers = answers[key]
                 kept.is_dismissed_after_recall = row.is_dismissed_after_recall and bool(answers[key])

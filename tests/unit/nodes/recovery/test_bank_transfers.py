@@ -199,8 +199,8 @@ def test_a_dismissal_keeps_the_other_entry_of_its_pair(site, dismissed):
 
 @pytest.mark.parametrize("is_dismissed_later", [False, True])
 @pytest.mark.parametrize("credit_is", ["kept", "discarded", "unknown"])
-def test_a_recall_still_stops_the_payouts_and_its_credit(site, credit_is, is_dismissed_later):
-    credit = replace(transfer_of(80), is_reversed=True, reversal_date="2027-01-05")
+def test_a_recall_still_stops_the_payouts_or_the_deposit(site, credit_is, is_dismissed_later):
+    credit = replace(transfer_of(80), is_reversed=True, reversal_date="2027-01-05", reference="RF18")
     reversal = replace(transfer_of(80), id="f" * 32, is_credit=False, is_reversal=True)
     if credit_is != "unknown":
         reversal = replace(reversal, is_reversed=True, credit_id=credit.id)
@@ -216,9 +216,10 @@ def test_a_recall_still_stops_the_payouts_and_its_credit(site, credit_is, is_dis
     go_back(site)
     with open_store(site.paths["gateway"]) as store:
         stopping = run_without_loop(store.tables.bank_transfers.read_against_payouts("SBI", 9))
-    assert stopping == [reversal]
-    states = {"kept": State.CREDITED, "discarded": State.REVERSED, "unknown": State.MATCHED}
-    assert state_on_upload(site, 80) is states[credit_is]
+    assert stopping == ([] if credit_is == "discarded" else [reversal])
+    if credit_is == "discarded":  # The recall may be forged, so staff decide.
+        [row] = read_rows(site)
+        assert (state_of(replace(row, account="bob@SBI"), None), row.is_open) == (State.POSSIBLE_DUPLICATE, True)
 
 
 @pytest.mark.parametrize("has_earlier_backup", [True, False])
