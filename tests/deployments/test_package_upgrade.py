@@ -236,6 +236,7 @@ def test_an_upgrade_keeps_the_installed_names_and_says_to_save_its_package(site,
 
 
 def test_an_upgrade_that_is_killed_while_it_unpacks_says_to_repeat_it(site, server, package):
+    package = make_later_package(server, package, "92", "true")  # apt does not install the same version again.
     server.run(
         f"""
         setsid dpkg --install {package} & unpacking=$!
@@ -296,6 +297,7 @@ def test_the_package_of_release_3_2_serves_a_history_that_fills_its_search_index
     packaged.run(f"""
         echo '{PASSWORD}' | cluster user add anna --account UNION
         cluster user add cafe --invite --account UNION --merchant Café
+        cluster keys save /root/keys.tar.gz
         (echo account,amount,id; seq -f cafe@UNION,1,gift-%g 1100) > /tmp/gifts.csv
     """)
     assert (upload_statement(packaged), pay(packaged)) == (1, 24)
@@ -311,7 +313,7 @@ def test_the_upgrade_from_release_3_2_migrates_that_history(site, packaged):
     for payment in before:
         found = report(packaged, f"payment ls --reference {short_reference(payment['transaction_id'])}")
         assert payment["transaction_id"] in [it["transaction_id"] for it in found["payments"]]
-    assert (len(before), upload_statement(packaged), pay(packaged)) == (2, 0, 23)
+    assert (len(before), upload_statement(packaged), pay(packaged)) == (3, 0, 23)
     assert report(packaged, "books 1 --sign --allow-unresolved --yes")["signature"]
     packaged.run("cluster backup && cluster recover --rehearse")
     require_service(site, packaged)
