@@ -34,7 +34,7 @@ from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 
-_IN_FLIGHT_MAX = 500
+_IN_FLIGHT_MAX = 100
 """Bounds the delay of the payments that share a batch with them."""
 _POLL_INTERVAL_S = 0.05
 _RETRY_INTERVAL_S = 0.5

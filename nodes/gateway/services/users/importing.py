@@ -72,6 +72,8 @@ class Importer:
     ) -> None:
         self._members, self._renew, self._engine, self._access = request.members, request.renew, engine, access
         self._caller = caller
+        # Without pauses, each of the many events that make up a payment would wait for another page.
+        self._query_page = engine.query_as("import")
         self._own_ledgers, self._owners, self._closed = set[str](), set[str](), set[str]()
         count, is_session = len(self._members), bool(caller.principal)
         check_field("members", 0 < count <= MEMBERS_MAX, f"must list between 1 and {MEMBERS_MAX:,} members")
@@ -93,7 +95,7 @@ class Importer:
         await self._ask_banks()
         verdicts = []
         for page in pages(self._members, PAGE):
-            verdicts += await self._engine.query(partial(self._preview_page, page))
+            verdicts += await self._query_page(partial(self._preview_page, page))
         counts = Counter(map(_mailbox_of, self._members))
         for member, verdict in zip(self._members, verdicts, strict=True):
             if _sets_contact(verdict) and (mailbox := _mailbox_of(member)):
@@ -115,11 +117,15 @@ class Importer:
     async def run(self, why: tuple[str, str]) -> list[_Verdict]:
         """Import the members, and return what has happened to each. ``why`` is the pair (actor, reason)."""
         await self._ask_banks()
-        first, *others = pages(self._members, PAGE)
-        verdicts = await self._engine.query(partial(self._commit, first, why))
+        # Neighbouring names share the database's pages, so that each commit writes few of them.
+        members = sorted(self._members, key=lambda member: member.name)
+        first, *others = pages(members, PAGE)
+        verdicts = await self._query_page(partial(self._commit, first, why))
         with after_first_commit():
             for page in others:
-                verdicts += await self._engine.query(partial(self._commit, page, why))
+                verdicts += await self._query_page(partial(self._commit, page, why))
+            by_name = {member.name: verdict for member, verdict in zip(members, verdicts, strict=True)}
+            verdicts = [by_name[member.name] for member in self._members]
             if funded := [pair for pair in self._list_added(verdicts) if pair[0].opening_minor]:
                 await self._access.opener.wait()
                 for some in pages(funded, PAGE):
