@@ -267,7 +267,7 @@ STEPS = (
     ),
     _page(MEMBER, "/pay/{new_link}"),
     # -- forms. A statement is only previewed here, because the command below imports it.
-    _form(MEMBER, "/to/{stall}@UNION", "short-reference", amount="0.02"),
+    _form(MEMBER, "/to/{stall}@UNION", "short-reference", amount="0.03"),
     _form(STAFF, "/top-ups", 'name="previewed"', file="statement_of_4400_entries"),
     _form(STAFF, "/top-ups", "€30.00 in 3,000", 2, name="gifts", file="list_of_3000_accounts"),
     _form(STAFF, "/users/_import/file", "has been imported", 2, file="second_list_of_5000_members"),
