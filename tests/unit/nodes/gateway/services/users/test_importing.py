@@ -149,20 +149,20 @@ async def test_an_interrupted_import_is_finished_without_changing_anybody_twice(
 
 
 async def test_finishing_an_import_restores_no_address_that_was_removed_since(desk, monkeypatch):
-    async def fail_for_ben(self, page, *arguments):
-        if page[0].name == "ben":
+    async def fail_for_cy(self, page, *arguments):
+        if page[0].name == "cy":
             raise Unavailable("the gateway is busy")
         return await commit(self, page, *arguments)
 
     await desk.gateway.change("bob", contact="4711")
-    members, commit = [BOB | {"contact": "4711, quill@x.org"}, BEN], importing.Importer._commit
+    members, commit = [BOB | {"contact": "4711, quill@x.org"}, BEN | {"name": "cy"}], importing.Importer._commit
     proposal = await desk.propose("ImportUsers", members=members, **AS_DAVE)
     with monkeypatch.context() as patch:
         patch.setattr(importing, "PAGE", 1)
-        patch.setattr(importing.Importer, "_commit", fail_for_ben)
+        patch.setattr(importing.Importer, "_commit", fail_for_cy)
         assert (await accept(desk, proposal)).can_finish
     assert (await desk.gateway.users())["bob"].contact == "4711, quill@x.org"
     await desk.gateway.change("bob", contact="4711")
     await accept(desk, proposal)
     users = await desk.gateway.users()
-    assert (users["bob"].contact, "ben" in users) == ("4711", True)
+    assert (users["bob"].contact, "cy" in users) == ("4711", True)
