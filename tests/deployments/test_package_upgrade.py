@@ -5,6 +5,8 @@ Another server then upgrades from the package of release 3.2.
 
 import json
 import re
+from datetime import datetime
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -287,7 +289,9 @@ def report(server, command):
 
 def upload_statement(server):
     """Return how many transfers a statement with Anna's top-up of €25 credits."""
-    server.write("/tmp/day.xml", camt.file_of(camt.entry(camt.detail(reference_of("anna@UNION")))).decode())
+    today = datetime.now(ZoneInfo("Europe/Berlin")).date()
+    statement = camt.file_of(camt.entry(camt.detail(reference_of("anna@UNION"))), last=str(today))
+    server.write("/tmp/day.xml", statement.decode())
     return len(report(server, "account deposit-statement /tmp/day.xml --yes")["credited"])
 
 
@@ -319,8 +323,8 @@ def test_the_upgrade_from_release_3_2_migrates_that_history(site, packaged):
     require_service(site, packaged)
 
 
-def test_going_back_to_release_3_2_keeps_the_payments_from_before_the_upgrade(site, packaged):
+def test_going_back_to_release_3_2_keeps_the_payments_of_both_releases(site, packaged):
     go_back(packaged, build_package(PACKAGED).name, "/srv/payments/cluster")
     assert version(packaged) == "3.2.0"
-    assert pay(packaged) in (22, 23)
+    assert pay(packaged) == 22
     require_service(site, packaged)
