@@ -221,7 +221,8 @@ def test_a_pruned_log_that_arrives_on_a_new_machine_after_the_recovery_is_never_
 def test_a_recovery_from_a_backup_alone_warns_first_and_a_repetition_reports_the_same(site, tmp_path):
     def run(site, *options):
         done = CliRunner().invoke(recover, [f"--file={site.folder.config}", *options])
-        ignored = re.compile(r"The previous data .*\n|dropped-\S+|, [\d,]+ days ago|" + re.escape(str(site.root)))
+        varying = r"The previous data .*\n|.* s (so far|left)\n|dropped-\S+|, [\d,]+ days ago|"
+        ignored = re.compile(varying + re.escape(str(site.root)))
         return ignored.sub("", done.stdout), ignored.sub("", done.stderr)
 
     site.suffer(gateway="lost", HDFC="lost"), site.lose("commit-log")
