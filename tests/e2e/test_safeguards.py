@@ -32,7 +32,7 @@ import nodes
 from interbank import ClientError, InvalidArgument, Unauthenticated
 from interbank.v1 import account_pb2, admin_pb2, passkey_pb2, payment_pb2
 from nodes.common.platform import landlock_version, short_socket_path
-from nodes.common.waiting import poll
+from nodes.common.waiting import Deadline, poll
 from nodes.control.client import fetch_nodes, fetch_supervisor
 from nodes.rpc.context import PASSKEY_CREDENTIAL_KEY
 from nodes.security.passwords import hash_password
@@ -515,12 +515,16 @@ def test_a_public_process_inherits_no_secret_and_shares_no_descriptor_with_anoth
 
 
 def test_the_staffs_console_shows_the_supervisors_warnings_and_events(campus, devices):
+    def shows_a_restart():
+        before = campus.node("console-2").pid
+        campus.run("restart", "console-2", check=False)
+        event = f"process {campus.node('console-2').pid}"
+        assert event != f"process {before}"
+        return poll(lambda: event in olga.get("/overview").texts("#events td"), deadline=Deadline(10))
+
     olga, _ = log_in_with(devices[0], campus.staff_url)
-    before = campus.node("console-2").pid
-    campus.run("restart", "console-2", check=False)
-    event = f"process {campus.node('console-2').pid}"
-    assert event != f"process {before}"
-    wait_until(lambda: event in olga.get("/overview").texts("#events td"), "the event")
+    # The page has only the newest events, and a rehearsal that ends at this moment writes a page of its own.
+    wait_until(shows_a_restart, "the event")
     wait_until(lambda: "cluster keys save" in olga.get("/overview").text, "a warning of the inspector")
 
 
