@@ -20,6 +20,8 @@ PLAUSIBLE |= {"source": 1, "sealed_at_us": 0, "withdrawal_id": ""}
 PLAUSIBLE |= dict.fromkeys(("left_out", "resolution", "pending_resolution"), 0)
 # A later payout destination loses its IBAN and its holder, but it stays to show who has changed it.
 PLAUSIBLE |= {"set_by": "eve", "bank": "SBI"}
+# A recalled transfer stays in the list of staff, so that no upload credits it (test_bank_transfers.py).
+PLAUSIBLE |= {"is_reversal": 0, "is_reversed": 0}
 
 
 def test_every_table_of_both_databases_has_a_rule():
