@@ -84,7 +84,8 @@ def test_the_status_shows_the_position_without_the_node_and_the_node_without_the
     document, codes = status(host, 16)
     assert (document["node"], document["position"]["net_minor"], "node_not_serving" in codes) == (None, -850, True)
     host.start()
-    wait_until(lambda: cluster.nodes()["SBI"].is_ready, "SBI serves again")
+    # The supervisor may not have noticed the stop yet, so only the node itself can say that it is back.
+    wait_until(lambda: json.loads(call(host.folder, "bank", "status", "-o", "json").stdout)["node"], "SBI answers")
     cluster.run("down")
     document, codes = status(host, 16)
     assert (document["node"]["in_doubt_minor"], document["position"]) == (0, None)

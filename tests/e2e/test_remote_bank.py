@@ -124,6 +124,7 @@ def test_a_ca_rotation_needs_two_exports(cluster, host):
 
 def test_the_bank_can_restart_after_a_ca_rotation(cluster, host):
     host.stop()
+    wait_until(lambda: not is_ready(cluster), "SBI is seen to be down")
     host.start()
     wait_until(lambda: is_ready(cluster), "SBI is ready")
     assert "Paid" in cluster.shell("charlie", "pay bob@HDFC 10 from SBI")
