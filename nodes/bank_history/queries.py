@@ -169,9 +169,8 @@ class FindOpens(Record, frozen=True, tag=True):
     users: Annotated[Sequence[_User], Meta(max_length=LOOKUPS_PAGE)]
 
     async def answer(self, store: GatewayStore, bank: str) -> HistoryPage:
-        """Return the OPEN ``decisions`` at the bank, each user's oldest first."""
-        opens = [decision for user in dict.fromkeys(self.users) for decision in await store.opens_of(user)]
-        return HistoryPage(decisions=_disclose(opens, bank))
+        """Return the OPEN ``decisions`` at the bank, oldest first."""
+        return HistoryPage(decisions=_disclose(await store.opens_of(*self.users), bank))
 
 
 HistoryQuery = (

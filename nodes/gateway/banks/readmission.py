@@ -118,13 +118,12 @@ async def sum_openings(bank: str, after: str, state: ReadState) -> tuple[int, in
     """
     users = await state.store.registry.read_users(after, _USERS_PAGE)
     pending = set(await state.store.registry.read_pending(bank, after, _USERS_PAGE))
-    least_minor = most_minor = 0
-    for user in users:
-        if (account := user.account_at(bank)) and account.opening_minor:
-            opens = await state.store.opens_of(user.name)
-            if not any(opening.is_committed and opening.transaction.payee_bank == bank for opening in opens):
-                least_minor += 0 if user.name in pending else account.opening_minor
-                most_minor += account.opening_minor
+    funded = {user.name: it.opening_minor for user in users if (it := user.account_at(bank)) and it.opening_minor}
+    for opening in await state.store.opens_of(*funded):
+        if opening.is_committed and opening.transaction.payee_bank == bank:
+            funded.pop(opening.transaction.payee, None)
+    least_minor = sum(opening_minor for name, opening_minor in funded.items() if name not in pending)
+    most_minor = sum(funded.values())
     return least_minor, most_minor, users[-1].name if users else ""
 
 

@@ -166,11 +166,11 @@ class Importer:
 
     async def _preview_page(self, page: Sequence[_Member], state: GatewayState) -> list[_Verdict]:
         verdicts, _ = await self._judge_page(page, state)
-        for member, verdict in zip(page, verdicts, strict=True):
-            if _sets_contact(verdict) and (address := address_in(member.contact)):
-                verdict.shares_address = bool(
-                    {*await state.store.registry.find_address(address, 2)} - {member.name}
-                )
+        addresses = [address_in(member.contact).lower() for member in page]
+        holders = await state.store.registry.sample_holders({*addresses} - {""})
+        for member, verdict, address in zip(page, verdicts, addresses, strict=True):
+            if _sets_contact(verdict) and address:
+                verdict.shares_address = bool(holders.get(address, set()) - {member.name})
         return verdicts
 
     async def _judge_page(
@@ -182,6 +182,7 @@ class Importer:
         mails = await state.store.tables.mail.of_users(users)
         invitations = {mail.user: mail for mail in mails if mail.kind is MailKind.INVITATION}
         merchants = MerchantNames({user.name: user.merchant for user in await reader.read_merchants()})
+        earlier = await state.store.users_with_history({*names} - users.keys(), state.last_sequence + 1)
         for member in page:
             try:
                 self._check_account(member)
@@ -189,7 +190,7 @@ class Importer:
                     row = rows.get(name, DisplayName(name, "", 0))
                     verdicts.append(self._judge_existing(member, user, row, invitations.get(name)))
                     continue
-                if name in self._owners or await state.store.history(name, state.last_sequence + 1, 1):
+                if name in self._owners or name in earlier:
                     raise RegistryError(
                         f"{name} is the name of an earlier user, who has an account: choose another name"
                     )

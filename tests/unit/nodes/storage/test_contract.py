@@ -374,6 +374,10 @@ async def test_a_history_has_a_users_own_payments_and_the_incoming_ones_that_com
     for _ in range(2):
         assert (await history("alice"), await history("bob"), await history("dave")) == ([3, 2, 1], [4, 1], [])
         assert (await history("alice", before=3), await history("alice", limit=2)) == ([2, 1], [3, 2])
+        users = ["alice", "bob", "carol", "dave", "alice\0"]
+        assert await gateway.store.users_with_history(users, END) == {"alice", "bob", "carol"}
+        assert await gateway.store.users_with_history(users, 4) == {"alice", "bob"}
+        assert await gateway.store.users_with_history([], END) == set()
         await gateway.restart()
 
 
@@ -443,7 +447,10 @@ async def test_an_open_is_neither_in_a_history_nor_a_payment_of_its_bank(gateway
     opens = [decision(1, Outcome.DECLINED, **terms), decision(2, amount_minor=0, **terms)]
     await gateway.store.save_bank("ICICI", "localhost:1")
     await commit_gateway(gateway.store, [*opens, decision(3, payee="carol", **terms)])
-    assert await gateway.store.opens_of("bob") == opens
+    assert await gateway.store.opens_of("bob") == await gateway.store.opens_of("bob", "dave", "bob") == opens
+    assert [it.sequence for it in await gateway.store.opens_of("carol", "bob")] == [1, 2, 3]
+    assert await gateway.store.opens_of() == []
+    assert await gateway.store.users_with_history(["bob"], END) == set()
     assert await gateway.store.history("bob", END, 9) == await gateway.store.history_after("bob", 0, 9) == []
     assert await gateway.store.newest_committed("ICICI") is not None
     await gateway.stop()

@@ -91,6 +91,8 @@ async def test_mails_are_found_and_copied_and_leave_no_address_in_the_recent_com
         assert await store.tables.mail.due(2, 9) == [notice, invitation]
         assert await store.tables.mail.in_doubt(9) == [notice]
         assert await store.registry.find_address("new@EXAMPLE.org", 9) == ["bob"]
+        holders = await store.registry.sample_holders(["new@example.org", "nobody@example.org"])
+        assert holders == {"new@example.org": {"bob"}}
         assert not await store.registry.read_unindexed_rows("", 9)
         sent = replace(invitation, state=MailState.SENT)
         await store.commit(GatewayChanges(registry=RegistryWrites(mails=[sent], dropped_mails=[notice.id])))

@@ -363,6 +363,7 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
             for user in ("a1", "b", "nobody"):
                 await store.history(user, 2**63 - 1, 5), await store.history_after(user, 50, 5)
                 await store.mandates_of(user, 2**63 - 1, 5), await store.opens_of(user)
+            await store.users_with_history(["a1", "b", "nobody"], 2**63 - 1)
             await store.window_turnover("", "c", 10, 20), await store.turnover_until(["b"], 20)
             await store.books.find_funding_step("B", 0, 9000), await store.books.sum_paid_in_and_out("B", 0, 9000)
             await store.books.sum_funding(FundingScope("B", 0, 9000, 0, [], []))
