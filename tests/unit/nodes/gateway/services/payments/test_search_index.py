@@ -3,7 +3,7 @@
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
-from itertools import chain, combinations
+from itertools import chain, combinations, count
 from random import Random
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -430,6 +430,21 @@ async def test_a_search_for_a_receipt_checks_only_a_few_decisions(gateway, shop_
     request = operator_pb2.SearchPaymentsRequest(short_reference=short_reference(sale))
     assert [it.sequence for it in (await search_payments(gateway, request)).payments] == [decision.sequence]
     assert 0 < sum(len(call.args[0]) for call in read_keys.call_args_list) < len(gateway.log) / 30
+
+
+async def test_a_newer_sale_with_the_same_reference_does_not_hide_an_old_one(gateway, shop_sales, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.payments.search.start_scan", lambda: lambda: True)
+    old_sales = {short_reference(sale): sale for sale in list(shop_sales)[-50:]}
+    model = next(it for it in shop_sales.values() if it.transaction.kind is Kind.PAYMENT)
+    for number in count():
+        twin = replace(model.transaction, payment_id=number.to_bytes(16))
+        if (reference := short_reference(new_sale := format_transaction_id(*twin.key))) in old_sales:
+            break
+    last = gateway.log[-1]
+    await gateway.write(
+        [replace(model, transaction=twin, sequence=last.sequence + 1, decided_at_us=last.decided_at_us)]
+    )
+    assert await find_sales(gateway, reference) == [[new_sale, old_sales[reference]]]
 
 
 async def test_a_search_goes_on_until_it_has_found_the_oldest_sale(gateway, shop_sales, monkeypatch):
