@@ -80,6 +80,13 @@ async def test_a_bank_lists_only_the_accounts_around_the_names_and_learns_none_o
     assert {*starts} <= {"", *holders, *forgotten}
 
 
+async def test_a_name_that_has_payments_but_no_user_is_refused(desk, monkeypatch):
+    store = await desk.gateway.engine.query(AsyncMock(side_effect=lambda state: state.store))
+    monkeypatch.setattr(store, "users_with_history", AsyncMock(side_effect=lambda users, _: {"ben"} & {*users}))
+    verdicts = (await desk.call(desk.dave, "PreviewUserImport", members=[ANN, BEN])).verdicts
+    assert [it.outcome for it in verdicts] == [admin_pb2.IMPORT_OUTCOME_ADDED, admin_pb2.IMPORT_OUTCOME_REFUSED]
+
+
 @pytest.mark.parametrize("contact", ["Ann@x.org, 7", "ann+2@x.org", "quill@x.org"])
 async def test_the_approver_is_warned_of_an_address_that_another_row_or_user_has(desk, contact):
     await desk.gateway.change("bob", contact="quill@x.org")
