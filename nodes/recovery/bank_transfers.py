@@ -7,7 +7,8 @@ brings the real transfers back, and credits none twice, because a transfer's ID 
 
 A later dismissal is undone, because a thief may have made it. It may also be honest, and no step back returns
 money that staff have sent back. Such a transfer therefore stays in the list, where no upload credits it.
-So does a transfer that was recalled. If its deposit is kept, the recall stays instead, and stops the payouts.
+So does one that was left to staff, for example by an earlier step back, and one that was recalled. If the
+deposit of a recalled transfer is kept, the recall stays instead, and stops the payouts.
 
 The accounts and their corrections are the backup's. A record that the backup lacks is not counted until
 an upload contains it again, so that upload continues the backup's balance. An account that the backup lacks keeps
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 from nodes.core.closed_loop.bank_transfers import Answer, BankTransfer, Disposition, State, state_of
 from nodes.core.closed_loop.payout_evidence import may_recall_top_up
 from nodes.core.closed_loop.real_account import add_days
+from nodes.core.closed_loop.transfer_resolutions import is_depositable
 from nodes.core.models import Decision
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
@@ -109,10 +111,12 @@ async def _find_recalls(store: GatewayStore, latest: GatewayStore) -> set[str]:
 
 
 def _may_be_repaid(transfer: BankTransfer) -> bool:
-    """Return whether an upload could credit a transfer that was recalled, or whose money staff have paid."""
+    """Return whether an upload could credit a transfer that was recalled, or that staff may have paid back."""
     repaid = Disposition.SENT_BACK, Disposition.DEPOSITED_BY_HAND
     is_repaid = any(answer.disposition in repaid for answer in transfer.answers)
-    return bool(transfer.reference) and (is_repaid or (transfer.is_credit and transfer.is_reversed))
+    is_top_up = transfer.is_credit and not transfer.is_reversal and is_depositable(transfer)
+    is_held = transfer.is_reversed or transfer.is_listed or transfer.is_possible_duplicate
+    return bool(transfer.reference) and (is_repaid or (is_top_up and is_held))
 
 
 def _take_back(
@@ -140,7 +144,8 @@ def _take_back(
         return replace(kept, payout_state=now.payout_state).with_answers(answers).close()
     if not now.is_credit or kept.is_dismissed or kept.is_reversed:
         return kept
-    if (now.is_dismissed or now.is_reversed) and (outcome or not then):
+    is_unproven = not (then or outcome)
+    if is_unproven or now.is_possible_duplicate or (outcome and (now.is_dismissed or now.is_reversed)):
         return replace(kept, is_possible_duplicate=True)
     return replace(kept, is_listed=True) if now.is_listed or now.answers or now.is_reversed else kept
 

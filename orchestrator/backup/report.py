@@ -284,7 +284,7 @@ def _describe_step_back(back: StepBack) -> Iterator[str]:
 def _describe_transfers(back: StepBack) -> Iterator[str]:
     if (known_us := back.transfers_known_until_us) is not None:
         since = f" since {format_time(known_us)}" if known_us else ""
-        yield f"The bank transfers that were recorded{since} are forgotten, unless their deposits are kept."
+        yield f"The bank transfers that were recorded{since} are forgotten, unless they stay credited or listed."
         days = f"from {back.first_forgotten_date} on" if back.first_forgotten_date else "of the latest imports"
         yield f"  {_UPLOAD_AGAIN.format(days)}"
     if back.undismissed:

@@ -90,6 +90,14 @@ def test_what_a_thief_has_forged_or_dismissed_does_not_survive_a_step_back(site)
     assert any("upload" in line and "2027-01-05" in line for line in describe_plan(result))
 
 
+@pytest.mark.parametrize("marks", [{"payout_state": State.PAYOUT_RETURNED}, {"is_reversal": True}])
+def test_a_listed_entry_that_no_upload_could_credit_does_not_survive_a_step_back(site, marks):
+    with thief(site) as nodes:
+        record(nodes, 80, is_credited=False, is_open=True, is_listed=True, reference="RF18", **marks), nodes.pay()
+    go_back(site)
+    assert read_rows(site) == []
+
+
 def test_the_backups_transfers_go_back_to_their_earlier_state(site):
     with site.running() as nodes:
         record(nodes, 1, is_credited=False, is_dismissed=True)
@@ -179,6 +187,33 @@ def test_no_upload_credits_a_transfer_that_was_sent_back_after_the_chosen_moment
     assert go_back(site).step_back.undismissed == ["₹0.80 of 2027-01-05"]
     [found] = plan(entry, recorded=Recorded(transfers=read_rows(site))).transfers
     assert (state_of(found, None), found.is_open) == (state, True)
+
+
+@pytest.mark.parametrize("is_in_backup", [False, True])
+@pytest.mark.parametrize("change", ["sent back", "recalled", "listed", "doubted"])
+def test_a_transfer_that_was_left_to_staff_stays_so_through_every_step_back(site, change, is_in_backup):
+    entry = StatementEntry("2027-01-05", 80, "INR", reference="RF18")
+    [waiting] = plan(entry).transfers
+    waiting = replace(waiting, account="bob@SBI", is_counted=False)
+    if is_in_backup:
+        with site.running() as nodes:
+            store_rows(nodes, waiting)
+        site.back_up("second")
+    with thief(site) as nodes:
+        changed = {
+            "sent back": waiting.dismiss(nodes.now_us, Disposition.SENT_BACK).close(),
+            "recalled": replace(waiting, is_reversed=True, reversal_date="2027-01-05"),
+            "listed": replace(waiting, is_listed=True),
+            "doubted": replace(waiting, is_possible_duplicate=True),
+        }
+        store_rows(nodes, changed[change])
+    for _ in range(2):
+        with site.running() as nodes:
+            nodes.now_us = site.moment_us + HOUR_US
+            nodes.pay()
+        go_back(site)
+        [found] = plan(entry, recorded=Recorded(transfers=read_rows(site))).transfers
+        assert state_of(replace(found, account="bob@SBI"), None) in (State.LISTED, State.POSSIBLE_DUPLICATE)
 
 
 @pytest.mark.parametrize("dismissed", ["credit", "reversal"])
