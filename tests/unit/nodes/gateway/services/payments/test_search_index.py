@@ -478,6 +478,14 @@ async def test_a_name_needs_a_scan_only_if_it_cannot_be_resolved(gateway, shop_s
     assert (await find_sales(gateway, "nobody") == [[]]) == is_resolved
 
 
+@pytest.mark.parametrize(
+    ("typed", "shown", "is_found"),
+    [("王小明", "王*明", True), ("Juergen\u00a0Mueller", "Jürgen M.", True), ("Müller", "M.", False)],
+)
+def test_a_full_name_finds_the_short_form_that_a_stall_sees(typed, shown, is_found):
+    assert sale_search._match_name(typed)(shown, "user1") == is_found
+
+
 async def audit_errors(gateway):
     await gateway.stop()
     with gateway.database.read_gateway() as records:
