@@ -359,6 +359,8 @@ def describe_money(report: AuditReport) -> str:
         for currency, totals in money
     )
     if uncounted := sorted({*report.own_ledgers, *report.absent}):
+        if not money:
+            return f"not counted at {escape_unprintable(', '.join(uncounted))}"
         amounts += f", not counting the balances at {', '.join(uncounted)}"
     return f"{'OK' if all(totals.is_conserved for _, totals in money) else 'FAILED'} {escape_unprintable(amounts)}"
 

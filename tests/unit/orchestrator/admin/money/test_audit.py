@@ -66,6 +66,11 @@ def test_the_total_excludes_the_money_that_was_paid_to_an_absent_bank():
     assert audit.describe_money(report_with()._replace(money=money)).startswith("OK 49.70 INR")
 
 
+def test_the_money_is_not_called_ok_if_no_balance_was_counted():
+    summary = audit.describe_money(report_with()._replace(absent=["SBI"]))
+    assert ("OK" in summary, "SBI" in summary) == (False, True)
+
+
 def test_a_forged_currency_cannot_control_the_terminal():
     summary = audit.describe_money(report_with()._replace(money={"\x1b[2JOK": MoneyTotals(0, 1, 0)}))
     assert summary.startswith("FAILED")
