@@ -15,7 +15,7 @@ from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, by_option, dialect_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
-from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE
+from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE, sigterm_as_ctrl_c
 
 if TYPE_CHECKING:
     from interbank.v1.settlement_pb2 import Window, WindowBalance
@@ -168,7 +168,7 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
     with _connect(folder) as gateway:
         if not gateway.call(GetWindowRequest(number=number)).window.HasField("closed_at"):
             click.echo(f"Window {number} is still open, so its figures can change.", err=True)
-        with show_waiting(f"reading the accounts of window {number}"):
+        with sigterm_as_ctrl_c(), show_waiting(f"reading the accounts of window {number}"):
             atomic_write(path, encode(gateway))
     print_result(output, f"Wrote the accounts of window {number} to {path}.", window=number, path=str(path))
 
