@@ -63,8 +63,13 @@ def test_a_newcomer_connects_sells_and_refunds_while_a_bank_is_away(cluster, bro
         log_in_to_approve(page)
         with cluster.killing_at("HDFC", "bank.decision.received"):
             button(page, "Pay ₹250.00").click(no_wait_after=True)
-        page.get_by_role("link", name="Return to Example Shop").click()
-        expect(page.get_by_text("We successfully received your payment.")).to_be_visible()
+        # A receipt that answers the click returns to the shop by itself, maybe before the bank is back.
+        link = page.locator("a:not([data-follow])", has_text="Return to Example Shop")
+        thanks = page.get_by_text("We successfully received your payment.")
+        link.or_(thanks).wait_for()
+        if link.count():
+            link.click()
+        expect(thanks).to_be_visible()
         with page.expect_download():
             page.get_by_role("button", name=re.compile("Download|PDF")).first.click()
 
