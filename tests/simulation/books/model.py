@@ -114,6 +114,7 @@ class Row:
     is_counted: bool
     answers: list[tuple[int, str]] = field(default_factory=list)
     is_dismissed_after_recall: bool = False
+    is_left_to_staff: bool = False
 
     @property
     def disposition(self) -> str:
@@ -213,8 +214,10 @@ class Records:
         for key, row in latest.rows.items():
             is_timely = key in credited_ids or answers[key] or paired & {row.entry.key, row.entry.recalls}
             is_repaid = any(answer in ("SENT_BACK", "DEPOSITED_BY_HAND") for _, answer in row.answers)
-            if is_timely or ((is_repaid or row.entry.key in recalled) and row.entry.key.reference):
+            is_left_to_staff = is_repaid or row.is_left_to_staff or row.entry.key in recalled
+            if is_timely or (is_left_to_staff and row.entry.key.reference):
                 kept = self.rows.setdefault(key, Row(row.entry, is_counted=False))
+                kept.is_left_to_staff |= row.is_left_to_staff or not is_timely
                 kept.answers = answers[key]
                 kept.is_dismissed_after_recall = row.is_dismissed_after_recall and bool(answers[key])
             is_started |= bool(is_timely) and row.is_counted

@@ -16,6 +16,8 @@ from tests.simulation.books.history import FIRST_DAY, History
 from tests.simulation.books.model import BANK, DAY, REAL_IBANS, Cut, File, Key, Model, Records, Row, count_keys
 from tests.simulation.books.real_bank import RealBank
 
+_NEEDS_NO_STAFF = pb.BANK_TRANSFER_STATE_MATCHED, pb.BANK_TRANSFER_STATE_CREDITED, pb.BANK_TRANSFER_STATE_DISMISSED
+
 
 class Uploads(History):
     """The steps that concern statements. Each works on the real account ``_bank``, which `Play` chooses."""
@@ -196,6 +198,7 @@ class Uploads(History):
             if transfer.id and entry.counts:
                 row = records.rows.setdefault(transfer.id, Row(entry, is_counted=False))
                 checks.require_equal(row.entry.key, entry.key, "the entry of an ID")
+                row.is_left_to_staff |= entry.key.amount_minor > 0 and transfer.state not in _NEEDS_NO_STAFF
         # Of several equal entries, the possible duplicates are those from before the start.
         for transfer in sorted(
             preview.transfers, key=lambda it: it.state == pb.BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE
