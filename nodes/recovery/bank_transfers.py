@@ -130,7 +130,7 @@ def _take_back(
     """Return the record to keep. ``then`` is the backup's, and ``answers`` are those that staff gave in time."""
     # The ID is a hash of what describes the transfer, so a thief can have changed only the marks.
     unpaired = replace(now, is_reversal=False, credit_id="", is_reversed=False, reversal_date="", is_counted=False)
-    kept = then or replace(unpaired.with_answers([]), is_open=True)
+    kept = then or replace(unpaired.with_answers([]), is_open=True, credited_sequence=0)
     if keeps_reversal:
         kept = replace(kept, is_reversal=now.is_reversal, is_reversed=now.is_reversed, credit_id=now.credit_id)
         kept = replace(kept, reversal_date=now.reversal_date)

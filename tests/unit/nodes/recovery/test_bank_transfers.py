@@ -246,7 +246,7 @@ def test_a_recall_still_stops_the_payouts_or_the_deposit(site, credit_is, is_dis
         if credit_is == "discarded":
             record(nodes, 80, owner="alice")
         if credit_is != "unknown":
-            store_rows(nodes, credit.close())
+            store_rows(nodes, replace(credit.close(), credited_sequence=99))
         store_rows(nodes, reversal.dismiss(nodes.now_us).close() if is_dismissed_later else reversal), nodes.pay()
     go_back(site)
     with open_store(site.paths["gateway"]) as store:
@@ -255,6 +255,7 @@ def test_a_recall_still_stops_the_payouts_or_the_deposit(site, credit_is, is_dis
     if credit_is == "discarded":  # The recall may be forged, so staff decide.
         [row] = read_rows(site)
         assert (state_of(replace(row, account="bob@SBI"), None), row.is_open) == (State.POSSIBLE_DUPLICATE, True)
+        assert row.credited_sequence == 0, "the books would count a deposit that is gone"
 
 
 @pytest.mark.parametrize("has_earlier_backup", [True, False])
