@@ -97,6 +97,13 @@ def check_transfers(cluster: Cluster, model: Model, bank: str, genuine: Counter)
             is_resolved = entry_id in credited or bool(row.disposition)
             is_resolved |= any(payout in model.resolved for payout in row.entry.order.payouts)
             require_equal(entry_id in listed, not is_resolved, f"whether {row} is listed")
+    # A resolved credit keeps no name, so without a reference it depends on the export whether its recall finds it.
+    resolved = {row.entry.key for entry_id, row in records.rows.items() if entry_id in credited or row.answers}
+    for entry_id, row in records.rows.items():
+        row.is_unpaired = False
+        if row.entry.recalls in resolved and not row.entry.key.reference:
+            [recall] = cluster.call("ListUnmatchedTransfers", id=entry_id).transfers
+            row.is_unpaired = not recall.credit_id
     [account] = (it for it in cluster.call("ListUnmatchedTransfers", page_size=1).accounts if it.bank == bank)
     require_equal(
         (account.first_date, account.imported_through, account.balance_minor),

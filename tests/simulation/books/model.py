@@ -115,6 +115,8 @@ class Row:
     answers: list[tuple[int, str]] = field(default_factory=list)
     is_dismissed_after_recall: bool = False
     is_left_to_staff: bool = False
+    is_unpaired: bool = False
+    """True for a recall whose credit the cluster has not found, and need not find."""
 
     @property
     def disposition(self) -> str:
@@ -304,7 +306,9 @@ class Model:
         records, (last_day, last_sequence, window) = self.accounts.get(bank, Records()), cut
         first_day = records.first_day_by(last_day)
         credited = self.credited_ids(last_sequence)
-        recall_days = {row.entry.recalls: row.entry.key.day for row in records.rows.values()}
+        recall_days = {
+            row.entry.recalls: row.entry.key.day for row in records.rows.values() if not row.is_unpaired
+        }
         earlier = {
             entry_id: row
             for entry_id, row in records.rows.items()

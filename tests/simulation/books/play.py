@@ -260,11 +260,11 @@ class Play(Uploads):
         if disposition == "SETTLEMENT" and row.entry.kind == "returned by hand":
             self._refuse_mark(entry_id)
             return
-        if disposition in ("SETTLEMENT", "DEPOSITED_BY_HAND") and row.entry.kind == "recallable":
+        if disposition == "SETTLEMENT" and row.entry.kind == "recallable":
             # A dismissed credit keeps no name, so only a reference is sure to connect it with its recall.
             if not row.entry.key.reference:
                 return
-            if disposition == "SETTLEMENT" and row.entry.key in recalled:
+            if row.entry.key in recalled:
                 self._refuse_mark(entry_id)
                 return
         if not row.disposition:
