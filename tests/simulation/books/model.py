@@ -213,12 +213,13 @@ class Records:
         paired = {row.entry.recalls for row in answered if row.entry.recalls}
         paired |= {row.entry.key for row in answered if row.is_dismissed_after_recall}
         recalled, is_started = {row.entry.recalls for row in latest.rows.values()}, False
-        not_credited = {row.entry.key for key, row in latest.rows.items() if key not in credited_ids}
+        in_wallets = credited_ids | {key for key, it in answers.items() if it and it[-1][1] == "DEPOSITED_BY_HAND"}
+        not_credited = {row.entry.key for key, row in latest.rows.items() if key not in in_wallets}
         for key, row in latest.rows.items():
             is_timely = key in credited_ids or answers[key] or paired & {row.entry.key, row.entry.recalls}
             is_repaid = any(answer in ("SENT_BACK", "DEPOSITED_BY_HAND") for _, answer in row.answers)
             is_left_to_staff = is_repaid or row.is_left_to_staff or row.entry.key in recalled
-            stops_payouts = row.entry.recalls and row.entry.recalls not in not_credited
+            stops_payouts = row.is_unpaired or (row.entry.recalls and row.entry.recalls not in not_credited)
             if is_timely or stops_payouts or (is_left_to_staff and row.entry.key.reference):
                 kept = self.rows.setdefault(key, Row(row.entry, is_counted=False))
                 kept.is_left_to_staff |= row.is_left_to_staff or not is_timely
