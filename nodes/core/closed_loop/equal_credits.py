@@ -13,6 +13,8 @@ Members repeat their top-ups, so in the last two cases, two different references
 
 A credit can also move beyond the part that follows days that may be missing. Such days are common, so a later part
 is doubted only for a credit from before them that has the same reference of the bank, or that is close in date.
+The same test applies to a credit that no statement has counted, such as one that a step back has kept. The balance
+does not include it, and so cannot reveal its move.
 """
 
 from collections import defaultdict
@@ -25,7 +27,7 @@ from nodes.core.closed_loop.statement_parts import Part
 
 _CORRECTION_DAYS = 90
 """For how long a correction or a skipped day is recent. It must not hold up repeated top-ups for ever."""
-_MOVED_DAYS = 14
+MOVED_DAYS = 14
 """How far a bank may move a credit that has no reference of its own. A monthly top-up is further from the last."""
 
 
@@ -40,6 +42,8 @@ class NewCredits(NamedTuple):
     """The last of the earlier days that the part's opening balance does not confirm, or an empty string."""
     skipped_through: str
     """The result of `find_skipped_through`."""
+    counted_from: str
+    """The account's first day, or an empty string if the part has no balances."""
 
 
 def find_skipped_through(part: Part, account: RealAccount | None) -> str:
@@ -77,12 +81,15 @@ def find_doubted(
         for record in records:
             if record.booking_date <= part.skipped_through and record.id not in part.part_ids:
                 before_gap[_undated(record)].append(record)
+        uncounted = defaultdict[object, list[BankTransfer]](list)
+        for record in elsewhere:
+            if "" < part.counted_from <= record.booking_date and not (record.is_counted or record.text_digest):
+                uncounted[_undated(record)].append(record)
         for credit in part.credits:
             undated, bank_key = _undated(credit), bank_key_of(credit)
-            has_crossed_gap = any(
-                _may_have_crossed(it, credit, part.skipped_through) for it in before_gap[undated]
-            )
-            if has_crossed_gap or undated in lacked or _may_be_among(bank_key, bank_keys[undated]):
+            has_moved = any(_may_have_crossed(it, credit, part.skipped_through) for it in before_gap[undated])
+            has_moved |= any(_may_have_crossed(it, credit, "") for it in uncounted[undated])
+            if has_moved or undated in lacked or _may_be_among(bank_key, bank_keys[undated]):
                 yield credit.id
 
 
@@ -94,7 +101,7 @@ def _may_have_crossed(record: BankTransfer, credit: BankTransfer, gap_date: str)
     old_key, new_key = bank_key_of(record), bank_key_of(credit)
     if old_key and new_key:
         return old_key == new_key
-    return gap_date < credit.booking_date <= add_days(record.booking_date, _MOVED_DAYS)
+    return gap_date < credit.booking_date <= add_days(record.booking_date, MOVED_DAYS)
 
 
 def _may_be_among(bank_key: str, others: Collection[str]) -> bool:

@@ -66,8 +66,8 @@ from nodes.core.closed_loop.statement_refusals import (
 class Recorded(NamedTuple):
     """What is recorded about an account.
 
-    ``transfers`` must include all entries from the upload's first day on, and those with the plan's
-    ``doubted_references``.
+    ``transfers`` must include all entries from the upload's first day on, the credits of the `MOVED_DAYS` before
+    it that are not counted, and the entries with the plan's ``doubted_references``.
     """
 
     account: RealAccount | None = None
@@ -356,7 +356,8 @@ class _Books:
         if new_credits := [it for it in numbered.values() if it.is_credit and it.id not in used]:
             part_ids = {transfer.id for transfer in numbered.values()}
             skipped_through = find_skipped_through(part, self.account)
-            self.news.append(NewCredits(new_credits, part_ids, part.days[1], unconfirmed_through, skipped_through))
+            dates = part.days[1], unconfirmed_through, skipped_through, start if is_counted else ""
+            self.news.append(NewCredits(new_credits, part_ids, *dates))
         return [numbered.get(index, entry) for index, entry in enumerate(entries)]
 
     def _save(self, transfers: Iterable[BankTransfer]) -> None:

@@ -1,4 +1,4 @@
-"""A recovery that has lost the commit log does not know what staff have done with the latest transfers."""
+"""A recovery that has forgotten the latest imports must not let an upload credit their transfers again."""
 
 from datetime import datetime, time
 from random import Random
@@ -19,8 +19,8 @@ ANNA = MEMBERS[0]
 CREDITED, LISTED = pb.BANK_TRANSFER_STATE_CREDITED, pb.BANK_TRANSFER_STATE_LISTED
 
 
-def upload(cluster, bank, last_day):
-    statement = bank.encode([bank.export(bank.start_of(FIRST_DAY), bank.end_of(last_day))])
+def upload(cluster, bank, last_day, first_day=FIRST_DAY):
+    statement = bank.encode([bank.export(bank.start_of(first_day), bank.end_of(last_day))])
     request = request_import(statement, cluster.call("PreviewStatement", statement=statement).transfers)
     request.actor = "eve"
     return {it.entry.amount_minor: it.state for it in cluster.call("ImportStatement", request).transfers}
@@ -30,6 +30,23 @@ def change(cluster, number, kind, amount_minor=0):
     order = {"payment_id": f"{number:08}-0000-4000-8000-000000000000", "kind": f"TRANSACTION_KIND_{kind}"}
     order |= {"account": ANNA, "amount_minor": amount_minor, "currency": CURRENCY}
     cluster.call("ChangeAccount", actor="eve", memo="a test", **order)
+
+
+def test_a_credited_transfer_that_moves_after_a_step_back_is_left_to_staff(tmp_path):
+    bank = RealBank(Random(0))
+    with running_cluster(tmp_path, datetime.combine(FIRST_DAY, time(9), ZONE)) as cluster:
+        cluster.add_user("anna", accounts=[{"bank": BANK}], **WHY)
+        cluster.back_up()
+        bank.add(FIRST_DAY, "top-up", 30, ANNA)
+        assert upload(cluster, bank, FIRST_DAY) == {30: CREDITED}
+        moment_us = cluster.now_us
+        change(cluster, 1, "DEPOSIT", 999)
+        cluster.go_back(moment_us)
+
+        cluster.set_time(datetime.combine(next_day := FIRST_DAY + DAY, time(9), ZONE))
+        bank.move(30, next_day)
+        assert upload(cluster, bank, FIRST_DAY) == {}
+        assert upload(cluster, bank, next_day, next_day) == {30: pb.BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE}
 
 
 @pytest.mark.parametrize("goes_back_later", [False, True])

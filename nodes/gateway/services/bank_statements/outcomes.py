@@ -35,6 +35,7 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batch_bookings import split_sums
 from nodes.core.closed_loop.batches import account_of
+from nodes.core.closed_loop.equal_credits import MOVED_DAYS
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
 from nodes.core.closed_loop.statement_parts import Statement
@@ -233,13 +234,20 @@ async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[R
         return recorded, bool(await tables.truncations())
 
     recorded, may_lack_records = await engine.read(read)
+    uncounted = list[BankTransfer]()
     if first := min(filter(None, (part.days[0] for part in statement.parts)), default=""):
         has_reversals = any(entry.undoes_transfer for entry in statement.entries)
         stored = await read_entries(engine, iban, add_days(first, -_REVERSAL_DAYS) if has_reversals else first)
+        if account := recorded.account:
+            days = add_days(first, -MOVED_DAYS), add_days(first, -1)
+            found = await engine.read(
+                lambda state: state.store.tables.bank_transfers.read_uncounted(account, *days)
+            )
+            uncounted = [transfer for transfer in found if transfer.id not in stored]
     lost = await _find_lost_text_keyed(engine, statement, stored.keys()) if may_lack_records else []
     last_text_keyed_date = max([recorded.last_text_keyed_date, *(transfer.booking_date for transfer in lost)])
     return recorded._replace(
-        transfers=[*stored.values(), *lost], last_text_keyed_date=last_text_keyed_date
+        transfers=[*stored.values(), *uncounted, *lost], last_text_keyed_date=last_text_keyed_date
     ), stored
 
 

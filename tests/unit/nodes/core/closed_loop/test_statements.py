@@ -471,6 +471,24 @@ def test_an_entry_that_has_moved_beyond_a_skipped_day_and_the_next_is_not_credit
     assert account.upload(daily(day, 0, second, opening_minor=12, opening_date="2027-01-06")) == expected
 
 
+@pytest.mark.parametrize("is_held", [False, True])
+@pytest.mark.parametrize(
+    ("day", "bank_references", "expected"),
+    [(7, ("", ""), "D"), (7, ("1", "2"), "N"), (18, ("", "1"), "D"), (19, ("", ""), "N")],
+)
+def test_an_entry_that_has_moved_since_a_step_back_is_not_credited(day, bank_references, expected, is_held):
+    first, second = (
+        entry("anna", 12, on, bank_reference=it) for on, it in zip((4, day), bank_references, strict=True)
+    )
+    (account := Account()).upload(daily(4, 0, first))
+    account.rows = {
+        key: replace(row, is_counted=False, is_possible_duplicate=is_held) for key, row in account.rows.items()
+    }
+    account.account = replace(account.account, balance_minor=0, imported_through="2027-01-03")
+    assert account.upload(daily(6, opening_date="2027-01-03")) == ""
+    assert account.upload(daily(day, 0, second, opening_date="2027-01-06")) == expected
+
+
 @pytest.mark.parametrize(
     "moved", [part(50, entry("anna", 30, 7)), part(30, entry("carl", 30, 5))], ids=["forwards", "backwards"]
 )
