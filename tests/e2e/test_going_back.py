@@ -89,8 +89,14 @@ def test_going_back_forgets_a_thiefs_transfers_and_leaves_the_start_to_the_admin
     assert not (campus.folder / "state/control.sock").exists()
     campus.up()
     assert not (campus.folder / "state/recovered").exists()
-    assert not call_as_operator(campus, "ListUnmatchedTransfers").transfers
-    upload(campus, 21, 300)
+    # Staff may have sent back the transfer that was waiting for them, so they decide about it and its equal.
+    upload(campus, 21, 300, expect=3)
+    equal, held = sorted(
+        call_as_operator(campus, "ListUnmatchedTransfers").transfers, key=lambda it: it.entry.booking_date
+    )
+    assert (held.id, balance_minor(campus)) == (real.id, 2100)
+    call_as_operator(campus, "ResolveTransfer", id=held.id, reason="not in the online banking", actor="eve")
+    call_as_operator(campus, "ResolveTransfer", id=equal.id, account="anna@UNI", reason="checked", actor="eve")
     assert balance_minor(campus) == 32100
 
 
