@@ -25,9 +25,9 @@ from nodes.core.closed_loop.bank_transfers import BankTransfer, bank_key_of
 from nodes.core.closed_loop.real_account import Correction, RealAccount, add_days
 from nodes.core.closed_loop.statement_parts import Part
 
-_CORRECTION_DAYS = 90
-"""For how long a correction or a skipped day is recent. It must not hold up repeated top-ups for ever."""
-MOVED_DAYS = 14
+RECENT_DAYS = 90
+"""For how long a correction, a skipped day or an uncounted credit holds up repeated top-ups."""
+_MOVED_DAYS = 14
 """How far a bank may move a credit that has no reference of its own. A monthly top-up is further from the last."""
 
 
@@ -48,7 +48,7 @@ class NewCredits(NamedTuple):
 
 def find_skipped_through(part: Part, account: RealAccount | None) -> str:
     """Return the latest day that an import has perhaps skipped, if it is recent, or else an empty string."""
-    if account and account.skipped_through >= add_days(part.days[0], -_CORRECTION_DAYS):
+    if account and account.skipped_through >= add_days(part.days[0], -RECENT_DAYS):
         return account.skipped_through
     return ""
 
@@ -56,7 +56,7 @@ def find_skipped_through(part: Part, account: RealAccount | None) -> str:
 def find_unconfirmed_through(part: Part, corrections: Iterable[Correction]) -> str:
     """Return the date of the latest correction that may have absorbed a credit which ``part`` has again."""
     first, last = part.days
-    since = add_days(first, -_CORRECTION_DAYS)
+    since = add_days(first, -RECENT_DAYS)
     dates = (it.booking_date for it in corrections if not it.is_filled and since <= it.booking_date <= last)
     return max(dates, default="")
 
@@ -101,7 +101,7 @@ def _may_have_crossed(record: BankTransfer, credit: BankTransfer, gap_date: str)
     old_key, new_key = bank_key_of(record), bank_key_of(credit)
     if old_key and new_key:
         return old_key == new_key
-    return gap_date < credit.booking_date <= add_days(record.booking_date, MOVED_DAYS)
+    return gap_date < credit.booking_date <= add_days(record.booking_date, _MOVED_DAYS)
 
 
 def _may_be_among(bank_key: str, others: Collection[str]) -> bool:

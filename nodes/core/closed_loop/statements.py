@@ -66,7 +66,7 @@ from nodes.core.closed_loop.statement_refusals import (
 class Recorded(NamedTuple):
     """What is recorded about an account.
 
-    ``transfers`` must include all entries from the upload's first day on, the credits of the `MOVED_DAYS` before
+    ``transfers`` must include all entries from the upload's first day on, the credits of the `RECENT_DAYS` before
     it that are not counted, and the entries with the plan's ``doubted_references``.
     """
 

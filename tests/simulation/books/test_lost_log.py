@@ -19,8 +19,10 @@ ANNA = MEMBERS[0]
 CREDITED, LISTED = pb.BANK_TRANSFER_STATE_CREDITED, pb.BANK_TRANSFER_STATE_LISTED
 
 
-def upload(cluster, bank, last_day, first_day=FIRST_DAY):
+def upload(cluster, bank, last_day, first_day=FIRST_DAY, bank_reference=""):
     statement = bank.encode([bank.export(bank.start_of(first_day), bank.end_of(last_day))])
+    for entry in statement.entries if bank_reference else ():
+        entry.bank_reference = bank_reference
     request = request_import(statement, cluster.call("PreviewStatement", statement=statement).transfers)
     request.actor = "eve"
     return {it.entry.amount_minor: it.state for it in cluster.call("ImportStatement", request).transfers}
@@ -32,21 +34,22 @@ def change(cluster, number, kind, amount_minor=0):
     cluster.call("ChangeAccount", actor="eve", memo="a test", **order)
 
 
-def test_a_credited_transfer_that_moves_after_a_step_back_is_left_to_staff(tmp_path):
+@pytest.mark.parametrize("days", [1, 30])
+def test_a_credited_transfer_that_moves_after_a_step_back_is_left_to_staff(tmp_path, days):
     bank = RealBank(Random(0))
     with running_cluster(tmp_path, datetime.combine(FIRST_DAY, time(9), ZONE)) as cluster:
         cluster.add_user("anna", accounts=[{"bank": BANK}], **WHY)
         cluster.back_up()
         bank.add(FIRST_DAY, "top-up", 30, ANNA)
-        assert upload(cluster, bank, FIRST_DAY) == {30: CREDITED}
+        assert upload(cluster, bank, FIRST_DAY, bank_reference="B1") == {30: CREDITED}
         moment_us = cluster.now_us
         change(cluster, 1, "DEPOSIT", 999)
         cluster.go_back(moment_us)
 
-        cluster.set_time(datetime.combine(next_day := FIRST_DAY + DAY, time(9), ZONE))
-        bank.move(30, next_day)
-        assert upload(cluster, bank, FIRST_DAY) == {}
-        assert upload(cluster, bank, next_day, next_day) == {30: pb.BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE}
+        cluster.set_time(datetime.combine(new_day := FIRST_DAY + days * DAY, time(9), ZONE))
+        bank.move(30, new_day)
+        assert upload(cluster, bank, new_day - DAY) == {}
+        assert upload(cluster, bank, new_day, new_day, "B1") == {30: pb.BANK_TRANSFER_STATE_POSSIBLE_DUPLICATE}
 
 
 @pytest.mark.parametrize("goes_back_later", [False, True])

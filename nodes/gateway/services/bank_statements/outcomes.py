@@ -35,7 +35,7 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batch_bookings import split_sums
 from nodes.core.closed_loop.batches import account_of
-from nodes.core.closed_loop.equal_credits import MOVED_DAYS
+from nodes.core.closed_loop.equal_credits import RECENT_DAYS
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
 from nodes.core.closed_loop.statement_parts import Statement
@@ -239,7 +239,7 @@ async def _read_recorded(engine: PaymentEngine, statement: Statement) -> tuple[R
         has_reversals = any(entry.undoes_transfer for entry in statement.entries)
         stored = await read_entries(engine, iban, add_days(first, -_REVERSAL_DAYS) if has_reversals else first)
         if account := recorded.account:
-            days = add_days(first, -MOVED_DAYS), add_days(first, -1)
+            days = add_days(first, -RECENT_DAYS), add_days(first, -1)
             found = await engine.read(
                 lambda state: state.store.tables.bank_transfers.read_uncounted(account, *days)
             )
