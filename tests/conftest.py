@@ -12,8 +12,9 @@ import pytest
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S, scale_deadlines
 from nodes.common import clock as node_clock
 from nodes.common.local_time import set_zone
-from tests.support.durations import pytest_addoption, pytest_terminal_summary  # noqa: F401 - hooks
+from tests.support import fork_server, forked_popen
 from tests.support.postgres import postgres  # noqa: F401 - a fixture
+from tests.support.running_cluster import PYTHON_PATH
 from tests.support.timing import PAYMENT_TIMEOUT_S, Clock
 from tests.support.tools import pytest_make_collect_report, pytest_runtest_makereport  # noqa: F401 - hooks
 
@@ -26,9 +27,15 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 os.environ.pop("COLUMNS", None)
 # Many container images set this. Each process that a test starts would compile the project again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+forked_popen.install()
 
 
 _ALL_IN_CI = tuple(f"{Path(__file__).parent}/{name}/" for name in ("unit", "integration/security"))
+_FORKING = tuple(
+    f"{Path(__file__).parent}/{name}/"
+    for name in ("compatibility", "e2e", "history", "integration", "integrations", "simulation/books")
+)
+"""The other folders test how processes start, or are the long proofs and the benchmarks."""
 _SLOW_FILE = re.compile(rb"^pytestmark = .*\bmark\.(slow|release)\b", re.MULTILINE)
 
 
@@ -75,7 +82,11 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before any fixture
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Give this process the deadlines of a test cluster. The simulator's time is virtual, so it needs no slack."""
+    """Give this process the deadlines of a test cluster, and choose how the test's processes start."""
+    os.environ.pop(forked_popen.VARIABLE, None)
+    if str(item.path).startswith(_FORKING) and not item.get_closest_marker("real_processes"):
+        os.environ.update(fork_server.forking_variables(PYTHON_PATH))
+    # The simulator's time is virtual, so it needs no slack.
     is_simulated = item.path.is_relative_to(Path(__file__).with_name("simulation"))
     scale_deadlines(DEFAULT_PAYMENT_TIMEOUT_S if is_simulated else PAYMENT_TIMEOUT_S)
 

@@ -14,7 +14,7 @@ from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from tests.support.processes import processes_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.real_processes]
 
 
 @pytest.mark.ci

@@ -19,7 +19,7 @@ from tests.support import webhooks
 from tests.support.running_cluster import RunningCluster, environment
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.real_processes]
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from tests.support.running_cluster import ROOT
 from tests.support.timing import wait_until
 from tests.support.tools import skip_for_lack_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.real_processes]
 
 LIBRARY = ROOT / "client"
 VENDOR = "nodes/_vendor/"

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.supervisor.process import module_command
 from tests.support.running_cluster import RunningCluster, with_setting
 from tests.support.timing import wait_until
 
@@ -22,8 +21,6 @@ pytestmark = [
 def test_payments_that_were_made_while_the_disk_hung_reach_the_log_when_it_returns(tmp_path, monkeypatch):
     library, switch, disk = tmp_path / "hang.so", tmp_path / "switch", tmp_path / "hung-disk"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("hung_disk.c")], check=True)
-    # A forked command would not load the library.
-    monkeypatch.setattr("tests.support.running_cluster.forked_command", lambda: module_command("orchestrator"))
     monkeypatch.setenv("LD_PRELOAD", str(library))
     monkeypatch.setenv("HANG_WHILE", str(switch))
     with RunningCluster(tmp_path / "cluster", has_sbi=False) as cluster:

@@ -14,7 +14,7 @@ from tests.support.processes import is_alive
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.real_processes]
 
 CHECKOUT = ["certs", "certs/README.md", "cluster.yaml", "logs", "logs/README.md", "users.json"]
 

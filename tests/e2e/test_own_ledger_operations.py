@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx
-import psutil
 import psycopg
 import pytest
 from playwright.sync_api import expect
 
 from interbank.v1.bank_pb2 import ListInDoubtRequest
+from nodes.common.lock import owner_pid
 from nodes.health.status import leaders
 from orchestrator.admin.client import connect_bank
 from orchestrator.config.cluster_yaml import load_config
@@ -196,7 +196,7 @@ def test_after_a_recovery_the_ledger_receives_only_what_it_lacks_and_the_hold_is
         ledger.execute("LOCK transfers IN EXCLUSIVE MODE")  # The capture commits, but its transfer must wait.
         assert bob.capture(authorization.transaction_id).outcome == "committed"
         pids = [cluster.nodes()[name].pid for name in ("HDFC", "gateway", "ICICI")]
-        for pid in (psutil.Process(pids[0]).ppid(), *pids):
+        for pid in (owner_pid(ClusterFolder(cluster.folder).supervisor_lock), *pids):
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         ledger.close()

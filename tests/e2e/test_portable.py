@@ -20,7 +20,7 @@ from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster, envi
 from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.real_processes]
 
 NOT_LINUX = {
     "INTERBANK_PORTABLE": "1",

@@ -11,7 +11,13 @@ from tests.support.disks import Disk
 from tests.support.running_cluster import RunningCluster, with_setting
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.ci,
+    pytest.mark.cluster,
+    pytest.mark.timeout(300),
+    pytest.mark.real_processes,
+]
 
 
 @pytest.fixture

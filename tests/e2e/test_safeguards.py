@@ -47,7 +47,7 @@ from orchestrator.supervisor.jobs.checks import read_result
 from orchestrator.supervisor.jobs.shipments import read_shipments
 from orchestrator.supervisor.lifecycle.planner import make_plan
 from orchestrator.supervisor.process import Lifeline
-from tests.support import fork_server, intruder, raw_grpc
+from tests.support import fork_server, forked_popen, intruder, raw_grpc
 from tests.support.alert_services import Receiver, count
 from tests.support.authenticator import Authenticator
 from tests.support.pages import Visitor, open_link
@@ -57,7 +57,13 @@ from tests.support.shifted_clock import ShiftedClock
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 from tests.support.tools import require_programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.ci,
+    pytest.mark.cluster,
+    pytest.mark.timeout(600),
+    pytest.mark.real_processes,
+]
 needs_landlock = pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
 
 # fmt: off
@@ -115,8 +121,11 @@ class Campus:
         self.folder.mkdir()
         self.files, self.clock, self.zone = ClusterFolder(self.folder), ShiftedClock(root / "clock"), choose_zone()
         self.handle = ClusterHandle(self.files, PASSWORD, lifeline.read_fd)
-        self._python_path = f"{self.clock.directory}:{environment()['PYTHONPATH']}"
-        self.handle.command = fork_server.cluster_command(self._python_path)
+        python_path = f"{self.clock.directory}:{environment()['PYTHONPATH']}"
+        self.handle.command = fork_server.cluster_command(python_path)
+        # The nodes start as they do in production. Only the supervisor and its many jobs are forks.
+        programs = [program for program in forked_popen.PROGRAMS if program.startswith("orchestrator")]
+        self._variables = {"PYTHONPATH": python_path, **fork_server.forking_variables(python_path, programs)}
         self.options = {
             "--name": "Campus Pay",
             "--currency": "EUR",
@@ -159,7 +168,7 @@ class Campus:
         self.public_url, self.staff_url = (f"http://{self.node(f'console-{n}').listen}" for n in (1, 2))
 
     def run(self, *arguments, check=True, **variables):
-        return self.handle.run(*arguments, check=check, env={"PYTHONPATH": self._python_path, **variables})
+        return self.handle.run(*arguments, check=check, env=self._variables | variables)
 
     def report(self, *arguments):
         return json.loads(self.run(*arguments, "-o", "json", check=False).stdout)

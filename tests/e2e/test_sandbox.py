@@ -34,7 +34,7 @@ from tests.support.sandbox_faults import (
 from tests.support.timing import wait_until
 from tests.support.webhooks import receiving
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.real_processes]
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ import psutil
 
 from nodes.common.lock import owner_pid
 from orchestrator.config.paths import ClusterFolder
+from tests.support.forked_popen import is_forking
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
@@ -62,6 +63,7 @@ class Disk:
 
     def cut_power_of(self, cluster: ClusterFolder) -> None:
         """End all processes of a running cluster at once, cut the power, and mount the disk again."""
+        assert not is_forking(), "forks are not the supervisor's children: use the marker `real_processes`"
         pid = owner_pid(cluster.supervisor_lock)
         assert pid, "the cluster is not running"
         supervisor = psutil.Process(pid)

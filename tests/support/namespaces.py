@@ -4,10 +4,13 @@ Everything runs within `run_isolated`, in network, mount, IPC and PID namespaces
 port can collide with the machine's, and the kernel removes all hosts and processes at the end, even after kill -9.
 """
 
+import os
 import subprocess
 from collections.abc import Sequence
 
 import psutil
+
+from tests.support import forked_popen
 
 BRIDGE_IP = "10.0.0.254"
 """The address from which this process, and so its clients, reach the hosts."""
@@ -19,7 +22,9 @@ def run_isolated(command: Sequence[str]) -> int:
     # The shell stays as process 1, and reaps orphans: PostgreSQL does not start while its predecessor is a zombie.
     script = 'mkdir -p /run/netns && mount -t tmpfs none /run/netns && mount -t tmpfs none /dev/shm && "$@"; exit'
     command = ["setpriv", "--pdeathsig=KILL", *unshare, "bash", "-c", script, "bash", *command]
-    with subprocess.Popen(command, start_new_session=True) as process:
+    # A fork would run outside the namespaces, where its server is.
+    environment = {name: value for name, value in os.environ.items() if name != forked_popen.VARIABLE}
+    with subprocess.Popen(command, start_new_session=True, env=environment) as process:
         try:
             return process.wait()
         except KeyboardInterrupt:

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.forked_popen import is_forking
+
 DROP_CAPABILITIES = ("setpriv", "--bounding-set", "-dac_override,-dac_read_search") if os.getuid() == 0 else ()
 """A command prefix that makes file permissions apply to root as they do to other users."""
 
@@ -35,6 +37,7 @@ def is_alive(process: int | psutil.Process) -> bool:
 
 def command_line(process: psutil.Process) -> list[str]:
     """Return the command line of a process; empty if it has ended."""
+    assert not is_forking(), "a fork does not show its command line: use the marker `real_processes`"
     try:
         return process.cmdline()
     except psutil.Error:

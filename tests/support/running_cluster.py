@@ -22,7 +22,8 @@ from tests.support.tools import skip_for_lack_of
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 180.0
 """Only ends a test that hangs. Beside other tests on a slow machine, eleven nodes need a minute to start."""
-_VARIABLES = {"PYTHONPATH": f"{ROOT}:{ROOT / 'client'}", "TZ": "UTC"}
+PYTHON_PATH = f"{ROOT}:{ROOT / 'client'}"
+_VARIABLES = {"PYTHONPATH": PYTHON_PATH, "TZ": "UTC"}
 _LIFELINE = Lifeline()
 """Closes when the test process exits, however it exits, and so stops every cluster that a test has left."""
 
@@ -34,7 +35,7 @@ def environment(password: str = "", **variables: str) -> dict[str, str]:
 
 
 def begin(folder: Path, *args: str, password: str = "", **options: Any) -> subprocess.Popen[str]:
-    """Start a `cluster` command in a folder and in a new interpreter, with the options of `subprocess.Popen`."""
+    """Start a `cluster` command in a folder, with the options of `subprocess.Popen`."""
     return _handle(folder, password).spawn(*args, **{"env": _VARIABLES, **options})
 
 
@@ -49,7 +50,7 @@ def call(
 
 def forked_command() -> list[str]:
     """Return a command line that runs `cluster` in the fork server, which saves most of its CPU time."""
-    return fork_server.cluster_command(_VARIABLES["PYTHONPATH"])
+    return fork_server.cluster_command(PYTHON_PATH)
 
 
 def _handle(folder: Path, password: str = "") -> ClusterHandle:

@@ -107,7 +107,7 @@ class RunningNodes:
         self.seed(node_of(name))
         program = "nodes.gateway" if node_of(name) == "gateway" else "nodes.bank"
         environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'client'}"}
-        command = [*prefix, sys.executable, "-m", program, *self.options(name), *extra_options]
+        command = [*prefix, sys.executable, "-P", "-m", program, *self.options(name), *extra_options]
         with (self.folder / f"{name}.stderr").open("ab") as stderr:
             # Linux divides the CPU among sessions first. In pytest's session, a node would get only a part of one
             # share, while each supervised cluster of another test has several.

@@ -20,7 +20,7 @@ from interbank.tls import TlsFiles, dial_blocking, load_tls
 from interbank.v1 import checkout_pb2, checkout_pb2_grpc, payment_pb2, payment_pb2_grpc
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.real_processes]
 WRONG_PASSWORD = "hunter2-hunter2"
 MISPLACED = "hunter3hunter3"
 MEMO = "between us alone"
