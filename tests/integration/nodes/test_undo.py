@@ -1,5 +1,6 @@
 """A till undoes its own last sale, within two minutes and at most once, on real processes."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from uuid import UUID, uuid4
@@ -11,7 +12,7 @@ from interbank.api_key_format import api_key_id
 from interbank.names import PeerKind, parse_transaction_id
 from interbank.v1 import api_key_pb2, api_key_pb2_grpc, checkout_pb2, checkout_pb2_grpc, payment_pb2_grpc
 from interbank.v1 import payment_pb2 as pb
-from nodes.common.clock import ADVANCE_FILE_NAME
+from nodes.common.clock import ADVANCE_FILE_NAME, OFFSET_CACHED_US
 from nodes.gateway.services.tills.undo import undo_id
 from tests.support.failpoints import held_at
 from tests.support.running_nodes import DEADLINE_S, RunningNodes, UserClient
@@ -87,6 +88,7 @@ class Stall:
         def shift(seconds):
             (new := self.nodes.folder / "advance.new").write_text(str(seconds))
             new.replace(self.nodes.folder / ADVANCE_FILE_NAME)
+            time.sleep(OFFSET_CACHED_US / 1e6)  # The banks notice it then, and their clocks cannot be read here.
 
         def now_s():
             terms = {"payee_account": "bob@HDFC", "amount_minor": 5, "currency": "INR"}

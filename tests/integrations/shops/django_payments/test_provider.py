@@ -636,11 +636,9 @@ def test_an_authorization_that_has_expired_is_reported(shop):
         response = shop.api.forward(request)
         return response._replace(body=response.body.replace(b'"voided"', b'"expired"'))
 
-    token = shop.sell("manual")
-    for event in ("created", "paid"):  # A read that one of these has begun would pass the proxy unchanged.
-        shop.webhook(token, f"payment_request.{event}")
+    # A read that began before the interception could reach the gateway after the void, and pass unchanged.
     with shop.api.intercepting(*READS, report_expiry):
-        shop.cluster.merchant.void(token)
+        shop.cluster.merchant.void(token := shop.sell("manual"))
         shop.wait_for(token, "refunded", "0.00")
     assert "expired before it was captured" in shop.message(token)
 
