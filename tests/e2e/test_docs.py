@@ -23,6 +23,7 @@ import re
 import shutil
 import subprocess
 import sys
+from functools import cache
 
 import click
 import pytest
@@ -112,11 +113,15 @@ def test_commands_that_cannot_run_here_exist_with_their_options(page):
         assert {word for word in words if word.startswith("-")} <= options, line
 
 
+@cache
+def list_anchors(page):
+    headings = re.findall(r"^#+ (.*)", page.read_text(), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in headings}
+
+
 def assert_exists(target, anchor):
     assert target.exists(), target
-    if anchor:
-        headings = re.findall(r"^#+ (.*)", target.read_text(), re.MULTILINE)
-        assert anchor in [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in headings]
+    assert not anchor or anchor in list_anchors(target)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

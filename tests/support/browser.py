@@ -14,6 +14,9 @@ from tests.support.running_cluster import RunningCluster
 from tests.support.tools import skip_for_lack_of
 
 _TIMEOUT_MS = 30_000
+_FIND_SERIOUS_VIOLATIONS = """async options => (await axe.run(options)).violations
+  .filter(({ impact }) => ["serious", "critical"].includes(impact))
+  .flatMap(({ help, nodes }) => nodes.map(({ html }) => `${help}: ${html}`))"""
 
 
 @pytest.fixture(scope="module")
@@ -71,11 +74,13 @@ def assert_accessible(page: Page) -> None:
     """Require that axe-core has no serious finding, in the light and in the dark scheme."""
     from axe_playwright_python.sync_playwright import Axe  # noqa: PLC0415 - it reads half a megabyte
 
+    # `Axe.run` would load the script for each scheme, and send back every result, which doubles the cost.
+    if not page.evaluate("'axe' in window"):
+        page.evaluate(Axe().axe_script)
     for scheme, rules in (("dark", {"runOnly": ["color-contrast", "link-in-text-block"]}), ("light", {})):
         page.emulate_media(color_scheme=scheme)
-        results = Axe().run(page, options={"resultTypes": ["violations"], **rules})
-        serious = [each for each in results.response["violations"] if each["impact"] in ("serious", "critical")]
-        assert not serious, f"{page.url}, {scheme}: {results.generate_report()}"
+        serious = page.evaluate(_FIND_SERIOUS_VIOLATIONS, {"resultTypes": ["violations"], **rules})
+        assert not serious, f"{page.url}, {scheme}: {serious}"
 
 
 def assert_finished(page: Page) -> None:

@@ -21,7 +21,7 @@ from nodes.storage import database_at
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.sqlite.database import copy_database
 from tests.support.credentials import COMMIT_LOG_KEY
-from tests.support.templates import from_template
+from tests.support.templates import open_from_template
 
 BANKS = ("HDFC", "ICICI", "SBI")
 OPENING_MINOR = 1000
@@ -36,11 +36,11 @@ class InProcessCluster:
     def __init__(self, folder: Path, currency: str = "INR") -> None:
         self.currency = currency
         self.paths = {name: folder / f"{name}.db" for name in ("gateway", *BANKS)}
-        store = run_without_loop(from_template(self.paths["gateway"], "gateway").open_gateway())
+        store = run_without_loop(open_from_template(self.paths["gateway"]))
         self.gateway = run_without_loop(gateway_batch.begin_epoch(store, timeout_ms=1000))
         self.banks = {}
         for name in BANKS:
-            ledger = run_without_loop(from_template(self.paths[name], "bank").open_bank(name))
+            ledger = run_without_loop(open_from_template(self.paths[name], name))
             self.banks[name] = bank = run_without_loop(bank_batch.load_state(name, ledger))
             run_without_loop(
                 bank_batch.open_accounts(bank, dict.fromkeys(("alice", "bob"), OPENING_MINOR), currency, now_us=1)

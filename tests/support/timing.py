@@ -1,17 +1,26 @@
 """The timeout of test clusters, a fake clock, and polling for events that send no signal of their own."""
 
 import asyncio
+import time
 from collections.abc import Callable
 
 from nodes.common.waiting import Deadline, poll
 
 PAYMENT_TIMEOUT_S = 10
 """Makes every deadline five times as long as its default. A test that waits for a timeout sets a shorter one."""
+_REST_MAX_S = 0.5
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
     """Poll until ``condition``; fail with ``what`` when a `Deadline` expires."""
-    assert poll(condition), f"gave up waiting for: {what}"
+
+    def probe() -> object:
+        started_s = time.monotonic()
+        if not (result := condition()):  # A probe that runs a command would otherwise keep a core busy.
+            time.sleep(min(time.monotonic() - started_s, _REST_MAX_S))
+        return result
+
+    assert poll(probe), f"gave up waiting for: {what}"
 
 
 async def until(condition: Callable[[], object]) -> None:

@@ -34,9 +34,9 @@ ORIGINS = "https://pay.example", "https://pay.example:8443", "https://staff.exam
 BANKS = {name: Bank(name) for name in ("HDFC", "ICICI")}
 
 
-def hash_cheaply(password: str) -> str:
+def hash_cheaply(password: str, like: str = "") -> str:
     """Hash too cheaply for any users file, so that a login takes no time."""
-    return hash_password(password, "$argon2id$v=19$m=8,t=1,p=1$")
+    return hash_password(password, like or "$argon2id$v=19$m=8,t=1,p=1$")
 
 
 def entry(name: str, role: Role = Role.CUSTOMER, **fields) -> DeclaredUser:

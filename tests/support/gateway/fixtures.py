@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from tests.support.gateway.administered import Administered
-from tests.support.templates import from_template
+from tests.support.gateway.administered import Administered, hash_cheaply
+from tests.support.templates import open_from_template
 
 
 class SuspendingStore:
@@ -41,7 +41,7 @@ async def open_store(tmp_path):
     stores = []
 
     async def open_store(name="gateway"):
-        stores.append(SuspendingStore(await from_template(tmp_path / f"{name}.db", "gateway").open_gateway()))
+        stores.append(SuspendingStore(await open_from_template(tmp_path / f"{name}.db")))
         return stores[-1]
 
     yield open_store
@@ -58,6 +58,7 @@ async def store(open_store):
 async def administered(store, monkeypatch):
     """Return a gateway that has not been started, and accepts cheap password hashes."""
     monkeypatch.setattr("nodes.gateway.services.users.codec.validate_password_hash", lambda _: None)
+    monkeypatch.setattr("nodes.gateway.auth.passwords.hash_password", hash_cheaply)
     gateway = Administered(store)
     yield gateway
     await gateway.close()

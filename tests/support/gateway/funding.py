@@ -10,10 +10,10 @@ from nodes.bank.engine import snapshot_to_proto
 from nodes.common.clock import clock
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Consent, Kind, Transaction
 from nodes.gateway.banks.handshake import Challenge
-from nodes.storage import database_at
 from nodes.wire.codec import votes_to_proto
 from tests.support.gateway.engine import settle
 from tests.support.gateway.parts import FakeConnection
+from tests.support.templates import open_from_template
 
 OPENING_MINOR = 1000
 
@@ -27,7 +27,7 @@ class LedgerConnection(FakeConnection):
 
     def __init__(self, name, folder):
         super().__init__(name)
-        store = run_without_loop(database_at(folder / f"{name}.db").open_bank(name))
+        store = run_without_loop(open_from_template(folder / f"{name}.db", name))
         self.state, self.is_silent, self._held = run_without_loop(bank_batch.load_state(name, store)), False, []
         self.users = {"alice", "bob"}
         """The users whose balances it reports."""

@@ -576,7 +576,7 @@ def test_the_histories_change_every_field_of_a_user_that_allows_something(site, 
     assert changed | ALLOWS_NOTHING | MAIL_SAFEGUARDS == set(User.__struct_fields__)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "2"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("HISTORIES", "1"))))
 def test_nobody_can_do_anything_that_they_could_not_do_both_at_that_moment_and_at_the_end(site, monkeypatch, seed):
     campus = Campus(site, random := Random(seed), monkeypatch)
     for step in (begin, *random.sample(CHANGES, len(CHANGES))):

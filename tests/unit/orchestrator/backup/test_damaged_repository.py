@@ -4,6 +4,7 @@ import json
 import shutil
 from contextlib import suppress
 from hashlib import sha256
+from types import SimpleNamespace
 
 import pytest
 
@@ -30,6 +31,7 @@ from tests.support.repositories import (
 )
 from tests.support.repositories import quick_repositories as quick_repositories
 from tests.support.repositories import segmented as segmented
+from tests.support.scratch import scratch_directory
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -77,9 +79,31 @@ class Shipped:
         return [day for day in (1, 2, 3) if name_backup(day) in damaged]
 
 
+@pytest.fixture(scope="module")
+def shelf(request):
+    """Provide a directory, and the `Shipped` whose files have been saved in it."""
+    with scratch_directory(request) as path:
+        yield SimpleNamespace(path=path, shipped=None)
+
+
 @pytest.fixture
-def shipped(folder, segmented, quick_repositories):
-    return Shipped(folder, segmented)
+def tmp_path(shelf):
+    """Give every test the same path, because a repository knows its owner by the path."""
+    (path := shelf.path / "test").mkdir()
+    yield path
+    shutil.rmtree(path)
+
+
+@pytest.fixture
+def shipped(folder, segmented, quick_repositories, shelf, tmp_path):
+    if shelf.shipped:
+        shutil.rmtree(tmp_path)
+        shutil.copytree(shelf.path / "saved", tmp_path)
+        shelf.shipped.lines.clear()
+    else:
+        shelf.shipped = Shipped(folder, segmented)
+        shutil.copytree(tmp_path, shelf.path / "saved")
+    return shelf.shipped
 
 
 def case(name, *values):

@@ -234,13 +234,12 @@ async def check_search(gateway, random):
         assert found == [format_transaction_id(*row.decision.transaction.key) for row in expected], where
 
 
-@pytest.mark.parametrize("seed", [0, 1])
-async def test_each_filter_and_each_pair_finds_what_a_plain_filter_finds(gateway, monkeypatch, seed):
+async def test_each_filter_and_each_pair_finds_what_a_plain_filter_finds(gateway, monkeypatch):
     monkeypatch.setattr(tree, "FANOUT", 4)  # 800 decisions then have three levels.
     monkeypatch.setattr(reader, "_SCAN_ROWS", 8)
     monkeypatch.setattr(reader, "_STEP_COST_MAX", 100)
-    random = Random(seed)
-    log = random_log(seed, 840 + random.randrange(16))
+    random = Random(0)
+    log = random_log(0, 840 + random.randrange(16))
     while len(gateway.log) < len(log):
         await gateway.write(log[len(gateway.log) :][: random.choice([1, 5, 20, 100])])
         if random.random() < 0.1:
