@@ -48,8 +48,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Make CI run all unit tests and all attacks, even the slow ones."""
-    if str(item.path).startswith(_ALL_IN_CI):
+    """Make CI run all unit tests and all attacks, even the slow ones, unless they are ``exhaustive``."""
+    if str(item.path).startswith(_ALL_IN_CI) and not item.get_closest_marker("exhaustive"):
         item.add_marker("ci")
 
 
@@ -84,7 +84,9 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Give this process the deadlines of a test cluster, and choose how the test's processes start."""
     os.environ.pop(forked_popen.VARIABLE, None)
-    if str(item.path).startswith(_FORKING) and not item.get_closest_marker("real_processes"):
+    markers = {marker.name for marker in item.iter_markers()}
+    # The quick tests start too few processes to repay the servers' own imports.
+    if str(item.path).startswith(_FORKING) and "slow" in markers and "real_processes" not in markers:
         os.environ.update(fork_server.forking_variables(PYTHON_PATH))
     # The simulator's time is virtual, so it needs no slack.
     is_simulated = item.path.is_relative_to(Path(__file__).with_name("simulation"))

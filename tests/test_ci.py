@@ -12,13 +12,38 @@ pytestmark = pytest.mark.slow
 
 TESTS = Path(__file__).parent
 OUTSIDE_CI = {
+    "e2e/test_absent_bank_restarts.py",  # The unit tests of backups and audits do without a bank too.
+    "e2e/test_alerts.py",  # test_safeguards.py receives the alerts of a real supervisor.
+    "e2e/test_backup.py",  # tests/history restores a backup, and test_safeguards.py takes the nightly one.
     "e2e/test_chaos_replicated.py",  # test_chaos.py and test_replicated.py cover its two halves.
+    "e2e/test_confinement.py",  # test_safeguards.py tries what a confined process can reach.
+    "e2e/test_console_idle_timeout.py",  # The console's unit tests cover the timeout.
+    "e2e/test_distributions.py",  # It builds the wheels, which the workflow build.yml does too.
+    "e2e/test_envoy.py",  # test_incident_response.py exports the proxy's files.
     "e2e/test_hung_disk.py",  # test_power_cuts.py freezes a real file system.
+    "e2e/test_importers.py",  # It gives our statements to other people's programs.
+    "e2e/test_join.py",  # test_remote_bank.py runs a bank on a host of its own.
+    "e2e/test_launcher.py",  # Every run of CI uses the launcher on a fresh checkout.
+    "e2e/test_lost_connection_in_doubt.py",  # test_console_in_doubt.py resolves a payment on that page.
+    "e2e/test_matrix.py",  # It tests the harness of a long proof.
+    "e2e/test_off_site_backups.py",  # test_payout_command.py and tests/compatibility recover a lost machine.
+    "e2e/test_package.py",  # It builds the Debian package, which tests/deployments installs.
     "e2e/test_parallel_faults.py",  # test_sandbox.py runs each fault once, beside other payments.
+    "e2e/test_personal_data.py",  # test_leavers.py erases a member.
     "e2e/test_portable.py",  # It repeats the daily commands with the fallbacks for other systems.
     "e2e/test_postgresql.py",  # test_replicated.py, test_promoted_standby.py and tests/history are cheaper.
-    "e2e/test_matrix.py",  # It tests the harness of a long proof.
+    "e2e/test_programs_of_others.py",  # test_docs.py runs the examples of the README.
+    "e2e/test_saved_keys.py",  # tests/compatibility and the unit tests of backups recover from saved keys.
+    "e2e/test_second_provider.py",  # test_bank_customers.py logs in at a provider.
+    "e2e/test_semester.py",  # test_mail_server.py and test_passkeys.py invite members.
+    "e2e/test_shell_api_keys.py",  # test_api_keys.py and test_shell.py cover its two halves.
     "e2e/test_site_search.py",  # It builds the documentation site, and runs none of the product.
+    "e2e/test_slow_network.py",  # It counts the bytes of pages.
+    "e2e/test_takeover.py",  # test_incident_response.py secures a user.
+    "e2e/test_temp_cluster.py",  # It tests the harness of the benchmarks.
+    "e2e/test_user_import.py",  # The unit tests of the import interrupt it too.
+    "e2e/test_web_processes.py",  # test_http_api.py and test_console.py run those processes.
+    "e2e/test_web_replicas.py",  # test_stall.py and test_scan.py run replicas of the console.
     "integration/nodes/test_sample_data.py",  # CI cannot install its data.
 }
 

@@ -38,10 +38,15 @@ def test_the_recordings_include_expired_certificates(release, certificate):
     assert x509.load_pem_x509_certificate(saved[Path(certificate)]).not_valid_after_utc < datetime.now(UTC)
 
 
+def case(keys):
+    """Let CI take only the encrypted file of a release that has two, because their content is the same."""
+    is_in_ci = keys.name == ENCRYPTED_KEYS or not keys.with_name(ENCRYPTED_KEYS).exists()
+    return pytest.param(keys, id=f"{keys.parents[1].name}-{keys.name}", marks=pytest.mark.ci if is_in_ci else ())
+
+
 @pytest.mark.slow
-@pytest.mark.ci
 @pytest.mark.cluster
-@pytest.mark.parametrize("keys", KEY_FILES, ids=lambda path: f"{path.parents[1].name}-{path.name}")
+@pytest.mark.parametrize("keys", list(map(case, KEY_FILES)))
 def test_the_saved_keys_bring_back_every_payment_on_a_new_machine(keys, tmp_path):
     with RunningCluster(tmp_path / "cluster") as cluster:
         shutil.rmtree(cluster.folder)

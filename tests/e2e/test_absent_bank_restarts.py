@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
+pytestmark = pytest.mark.slow
 
 
 def test_a_bank_that_has_lost_its_database_stalls_no_command_for_the_others(tmp_path):

@@ -25,7 +25,6 @@ def check_alerts(folder):
     return [word for line in lines if "alerts" in line.split()[:2] for word in line.lower().split()[:2]]
 
 
-@pytest.mark.ci
 def test_the_outage_of_a_bank_and_its_end_are_announced_although_the_supervisor_is_killed(tmp_path):
     with (
         Mailbox().running() as mail,

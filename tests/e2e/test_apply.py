@@ -14,7 +14,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")
@@ -43,11 +43,13 @@ def can_log_in(cluster, user):
     return False
 
 
+@pytest.mark.ci
 def test_the_demo_users_have_display_names(cluster):
     with cluster.client("alice") as alice:
         assert alice.look_up_payee("bob@HDFC").name.startswith("Bob")
 
 
+@pytest.mark.ci
 def test_up_only_reports_an_edited_password_and_apply_writes_it_once_confirmed(cluster):
     with edited(cluster.folder / "users.json", DEMO_HASHES["bob"], hash_password("violet ladder tuesday")):
         reported = cluster.run("up").stderr
@@ -60,6 +62,7 @@ def test_up_only_reports_an_edited_password_and_apply_writes_it_once_confirmed(c
     assert "WARNING: bob" in cluster.run("apply", "--yes").stderr
 
 
+@pytest.mark.ci
 def test_a_dry_run_shows_a_change_and_does_not_make_it(cluster):
     with edited(cluster.folder / "cluster.yaml", "  HDFC:\n", "  HDFC:\n    net_debit_cap: 5\n"):
         for _ in range(2):
@@ -68,6 +71,7 @@ def test_a_dry_run_shows_a_change_and_does_not_make_it(cluster):
     assert cluster.run("apply").stderr == "Nothing has changed.\n"
 
 
+@pytest.mark.ci
 def test_an_invalid_file_changes_nothing_and_lets_the_gateway_restart(cluster):
     users = cluster.folder / "users.json"
     invalid = json.loads(users.read_text())
@@ -85,6 +89,7 @@ def assert_up_fails_once_with(cluster, error):
     assert (refused.stdout + refused.stderr).count(error) == 1, refused.stdout + refused.stderr
 
 
+@pytest.mark.ci
 def test_a_start_reports_a_changed_opening_balance_and_apply_refuses_it(cluster):
     cluster.run("down")
     with edited(cluster.folder / "users.json", "5,000.00", "9,000.00"):

@@ -156,7 +156,6 @@ def test_a_logged_in_customer_who_follows_a_shops_link_stays_logged_in(cluster, 
     expect(page.get_by_role("figure", name="In the merchant’s own words")).to_contain_text(HOSTILE)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("ending", ["was cancelled", "has expired"])
 def test_a_request_that_ends_while_its_page_is_open_is_not_paid(cluster, shop, open_page, ending):
     page = open_page(cluster, "alice", "/security", **PHONE)

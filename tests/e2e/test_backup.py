@@ -12,7 +12,7 @@ from tests.e2e.load import Customers
 from tests.support.running_cluster import RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 NEW_PASSWORD = "changed before the backup"
 

@@ -130,7 +130,6 @@ def test_a_customer_logs_in_at_the_bank_and_approves_and_must_type_the_password_
     expect(page).to_have_url(f"{cluster.console_url}/account")
 
 
-@pytest.mark.ci
 def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link):
     page = open_page(cluster, "", link, **PHONE)
     go_to_provider(page, "Log in with HDFC")
@@ -143,7 +142,6 @@ def test_the_approval_page_says_why_a_login_has_failed(cluster, open_page, link)
     expect(other.get_by_text("was not started here")).to_be_visible()
 
 
-@pytest.mark.ci
 def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or_failed(cluster, open_page):
     small, large = ask(cluster, 1_100), ask(cluster, 39_900)
     first = open_page(cluster, "", small, **PHONE)
@@ -165,7 +163,6 @@ def test_logins_in_two_tabs_each_return_to_their_own_payment_even_if_repeated_or
     expect(first.get_by_role("main")).not_to_contain_text("₹")
 
 
-@pytest.mark.ci
 def test_an_operator_with_a_subject_logs_in_only_at_the_provider(cluster, open_page):
     cluster.run("user", "set", "dave", "--subject", "d-7")
     page = open_page(cluster, "", "/users/carol", **PHONE)
@@ -219,7 +216,6 @@ def test_a_customer_adds_a_passkey_after_a_new_login_and_a_stolen_cookie_then_pa
         expect(visitor.get_by_role("main")).to_contain_text(outcome)
 
 
-@pytest.mark.ci
 def test_an_activation_link_gives_a_customer_a_passkey_that_only_confirms(cluster, open_page, link):
     as_hdfc(cluster, "enrol", "dora", "--subject", "c-1007")
     cluster.run("account", "deposit", "dora@HDFC", "500", "--id", "cash-3", "--reason", "cash")

@@ -18,7 +18,7 @@ from orchestrator.shell.session import connect
 from tests.e2e.load import Customers
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def certificates_of(cluster):
@@ -37,6 +37,7 @@ def all_in_use(rows):
     )
 
 
+@pytest.mark.ci
 def test_certificates_and_then_the_authority_are_replaced_under_load(cluster):
     before, running = certificates_of(cluster), processes(cluster)
     with Customers(cluster.folder) as customers:
@@ -88,6 +89,7 @@ def test_a_revoked_bank_stays_locked_out_until_its_certificate_is_rotated(cluste
     assert all_in_use(certificates_of(cluster))
 
 
+@pytest.mark.ci
 def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
     with Customers(cluster.folder) as customers:
         cluster.run("certs", "rotate", "gateway", "--revoke")
@@ -96,6 +98,7 @@ def test_a_stolen_gateway_key_can_be_revoked_under_load(cluster):
     assert all_in_use(certificates_of(cluster))
 
 
+@pytest.mark.ci
 def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
     """A node cannot start with an expired certificate, and is retried until it has a new one."""
     folder = ClusterFolder(cluster.folder)
@@ -116,6 +119,7 @@ def test_up_renews_an_expired_certificate_and_opens_new_accounts(cluster):
     assert "₹12.00" in cluster.shell("bob", "balance SBI")
 
 
+@pytest.mark.ci
 def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
     folder = ClusterFolder(cluster.folder)
     with connect(load_config(folder.config)) as client:
@@ -131,6 +135,7 @@ def test_sessions_survive_a_token_key_rotation_only_during_the_overlap(cluster):
                     client.balances("ICICI")
 
 
+@pytest.mark.ci
 def test_an_expiring_certificate_is_shown_and_renewed_while_its_node_runs(cluster):
     folder = ClusterFolder(cluster.folder)
     [hdfc] = [leaf for leaf in list_leaves(load_config(folder.config)) if leaf.name == "HDFC"]

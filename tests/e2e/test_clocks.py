@@ -106,7 +106,6 @@ def test_a_web_process_with_a_wrong_clock_is_named_and_keeps_serving(cluster, pr
         assert cluster.nodes()[process].is_ready
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("process", ["gateway", "HDFC", "api", "console"])
 def test_each_process_tolerates_only_the_offset_in_cluster_yaml(cluster, process):
     with wrong_clock(cluster, process, "20s"):

@@ -50,7 +50,6 @@ def log_in(cluster):
         )
 
 
-@pytest.mark.ci
 def test_certificates_and_the_authority_rotate_without_a_restart(cluster):
     before = cluster.nodes()
     assert log_in(cluster) == (303, 201)
@@ -121,7 +120,6 @@ def test_a_cluster_of_release_3_0_gets_the_certificate_and_keeps_the_database_of
         assert log_in(cluster) == (303, 201)
 
 
-@pytest.mark.ci
 @pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
 def test_webhooks_continue_after_the_resolvers_files_are_replaced_by_a_rename(tmp_path):
     # The cluster sees this directory as /etc, in a mount namespace of its own. It asks no name server.

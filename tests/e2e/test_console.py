@@ -154,7 +154,6 @@ def test_a_mistake_and_a_decline_keep_what_was_typed(cluster, open_page, api):
     assert outcomes(api, "typo") == ["committed", "declined"]
 
 
-@pytest.mark.ci
 def test_a_lost_answer_a_reload_and_the_back_button_pay_once_but_a_second_purchase_works(cluster, open_page, api):
     page = open_page(cluster, "alice")
     fill_payment(page, "3.07", "lost")
@@ -268,7 +267,6 @@ def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(c
     expect(position).to_contain_text("nothing")
 
 
-@pytest.mark.ci
 def test_a_creditor_and_an_operator_confirm_the_debts_of_a_window_one_by_one(cluster, open_page, api):
     def read_window():
         return cluster.report("settlement", "show", number)
@@ -315,7 +313,6 @@ def steps(page):
     return page.get_by_role("list", name="The steps of the diagram").get_by_role("listitem")
 
 
-@pytest.mark.ci
 def test_every_kind_of_live_page_replaces_a_silent_connection_and_shows_what_it_missed(cluster, open_page, alice):
     with cluster.client("shop") as shop, in_thread(SilentProxy(cluster.console_url)) as proxy:
         link = shop.create_payment_request("shop@HDFC", "7.31", "INR").url

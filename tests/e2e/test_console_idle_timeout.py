@@ -31,7 +31,6 @@ def count_payments(cluster, user):
         return len(list(client.history()))
 
 
-@pytest.mark.ci
 def test_a_page_that_updates_itself_times_out_and_its_late_form_pays_nothing(cluster, open_page):
     before, page = count_payments(cluster, "alice"), open_page(cluster, "alice", "/account?kind=payment")
     link = page.request.get("/send?payee=bob@HDFC").url
@@ -75,7 +74,6 @@ def test_a_stall_that_nobody_touches_outlasts_the_timeout(cluster, open_page):
     assert stall.request.get("/activity").ok
 
 
-@pytest.mark.ci
 def test_the_approval_page_times_out_and_a_late_approval_pays_nothing(cluster, open_page):
     with cluster.client("shop") as shop:
         url = shop.create_payment_request("shop@HDFC", "250", "INR", description="Coffee").url

@@ -138,7 +138,6 @@ def test_pauses_and_cuts_are_shown_and_healed(cluster, open_page):
     assert [post(page, action).status for action in ("kill console", "kill", "cut gateway")] == [400] * 3
 
 
-@pytest.mark.ci
 def test_without_demo_and_a_supervisor_the_overview_works_and_chaos_is_refused(cluster, open_page, tmp_path):
     with exported_console(cluster, tmp_path, demo=False) as console:
         page = open_page(console, "dave")

@@ -35,7 +35,7 @@ from tests.support.raw_grpc import CODE, audited, call, dial, pems
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")
@@ -82,6 +82,7 @@ def open_window(cluster):
 # -- the console's key ----------------------------------------------------------
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("node", ["gateway", "HDFC"])
 def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothing_else(cluster, node):
     with dial(cluster, "console", node) as channel:
@@ -110,6 +111,7 @@ def test_the_consoles_key_reads_the_status_and_exchanges_signed_lists_and_nothin
     }
 
 
+@pytest.mark.ci
 def test_an_operators_token_acts_only_through_the_console_and_under_its_own_name(cluster):
     close = (
         "SettlementService/CloseWindow",
@@ -133,6 +135,7 @@ def test_an_operators_token_acts_only_through_the_console_and_under_its_own_name
         )
 
 
+@pytest.mark.ci
 def test_only_an_operator_changes_an_account_and_a_declared_actor_is_ignored(cluster):
     terms = {"account": "charlie@SBI", "amount_minor": 1, "currency": "INR", "memo": "cash"}
     order = account_pb2.ChangeAccountRequest(
@@ -160,6 +163,7 @@ def test_only_an_operator_changes_an_account_and_a_declared_actor_is_ignored(clu
     assert audited(cluster, action="read", rpc="ListAccounts", user="eve")
 
 
+@pytest.mark.ci
 def test_reads_actions_and_refusals_are_recorded_with_the_persons_name(cluster, visit):
     eve, bob = visit("eve"), visit("bob")
     for _ in range(3):
@@ -201,6 +205,7 @@ def test_a_stalled_gateway_lets_an_operator_watch_and_undo_but_a_disabled_one_cl
     cluster.run("user", "enable", "dave")
 
 
+@pytest.mark.ci
 def test_a_stranger_who_guesses_passwords_keeps_nobody_else_out(visit):
     stranger = visit(source="127.0.0.2")
 
@@ -212,6 +217,7 @@ def test_a_stranger_who_guesses_passwords_keeps_nobody_else_out(visit):
     visit("alice")
 
 
+@pytest.mark.ci
 def test_nobody_ends_the_session_of_another_user(cluster, visit):
     alice = visit("alice")
     session = audited(cluster, user="alice", action="login")[-1]["session"]
@@ -273,6 +279,7 @@ def eavesdropping(cluster):
         server.stop(0).wait()
 
 
+@pytest.mark.ci
 def test_nothing_that_a_bank_receives_opens_the_gateway_the_api_or_the_console(cluster, visit):
     bob, folder, order = visit("bob"), cluster.handle.folder, ("alice@ICICI", "mallory@AXIS")
     form = {"bank": "ICICI", "amount": "0.01"}

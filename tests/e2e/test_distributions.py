@@ -94,7 +94,6 @@ def server(tmp_path_factory):
     return build_wheel(ROOT, tmp_path_factory.mktemp("server"))
 
 
-@pytest.mark.ci
 def test_the_library_is_one_typed_package_with_its_stubs_and_licence(library):
     assert {name.partition("/")[0] for name in files(library)} == {"interbank"}
     assert {"interbank/py.typed", "interbank/v1/payment_pb2.py", "interbank/v1/payment_pb2.pyi"} <= files(library)
@@ -102,13 +101,11 @@ def test_the_library_is_one_typed_package_with_its_stubs_and_licence(library):
     assert metadata(library).read_text("licenses/LICENSE") == (ROOT / "LICENSE").read_text()
 
 
-@pytest.mark.ci
 def test_the_library_has_the_openapi_document_and_every_proto_file(library):
     protos = {f"interbank/{path.relative_to(ROOT)}" for path in (ROOT / "proto").rglob("*.proto")}
     assert {"interbank/openapi.json"} < {"interbank/openapi.json", *protos} <= files(library)
 
 
-@pytest.mark.ci
 def test_the_library_requires_exactly_what_it_imports(library):
     imported = set()
     for path in (LIBRARY / "interbank").rglob("*.py"):
@@ -123,14 +120,12 @@ def test_the_library_requires_exactly_what_it_imports(library):
     assert requirements(library) == needed | {"sepaxml"}  # whose schemas are read as files
 
 
-@pytest.mark.ci
 def test_the_server_carries_a_copy_of_the_library_and_does_not_require_it(server, library):
     assert {name.removeprefix(VENDOR) for name in files(server) if name.startswith(VENDOR)} == files(library)
     assert requirements(library) < requirements(server)
     assert "interbank" not in requirements(server)
 
 
-@pytest.mark.ci
 def test_the_server_has_every_module_template_static_file_and_migration(server):
     sources = [path for package in ("nodes", "orchestrator") for path in (ROOT / package).rglob("*.*")]
     expected = {
@@ -141,7 +136,6 @@ def test_the_server_has_every_module_template_static_file_and_migration(server):
     assert {name for name in files(server) if not name.startswith(VENDOR)} == {*expected, "nodes_vendor.pth"}
 
 
-@pytest.mark.ci
 def test_no_file_belongs_to_both_wheels(server, library):
     assert not files(server) & files(library)
 
@@ -176,14 +170,12 @@ def test_the_wheels_install_together_and_each_works_after_the_other_is_removed(s
     assert library_version() == version
 
 
-@pytest.mark.ci
 def test_both_wheels_give_the_plugin_one_name_so_that_pytest_loads_it_once(server, library):
     for wheel in server, library:
         (plugin,) = metadata(wheel).entry_points.select(group="pytest11")
         assert plugin.name == plugin.value == "interbank.testing"
 
 
-@pytest.mark.ci
 def test_the_wheels_and_a_checkout_have_one_version(server, library):
     assert metadata(server).version == metadata(library).version
     assert run(ROOT / "cluster", "--version").stdout == f"cluster {metadata(library).version}\n"

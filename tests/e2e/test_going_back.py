@@ -20,7 +20,7 @@ from tests.support.databases import alter
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]
 
 INIT = "init", "--name=Campus Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
 
@@ -70,6 +70,7 @@ def call_as_operator(campus, method, **fields):
         return gateway.call(request)
 
 
+@pytest.mark.ci
 def test_going_back_forgets_a_thiefs_transfers_and_leaves_the_start_to_the_administrator(campus):
     upload(campus, 21)
     moment_s = int(time.time()) + 1
@@ -123,6 +124,7 @@ def test_the_weekly_check_finds_a_wrong_derived_table_and_a_recovery_repairs_it(
     wait_until(lambda: "audit_failed" not in warnings(), "the backup after the start has ended the warning")
 
 
+@pytest.mark.ci
 def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff_say_what_the_bank_paid(
     campus, tmp_path
 ):

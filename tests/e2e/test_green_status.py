@@ -31,7 +31,7 @@ from tests.support.nginx import adapt_site, running_nginx
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 INIT = "init", "--name=Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
 IBAN = "--iban=DE89370400440532013000", "--account-holder=Union"
@@ -92,6 +92,7 @@ def edited(path, edit, then=lambda: None):
         then()
 
 
+@pytest.mark.ci
 def test_a_thiefs_iban_and_second_approver_are_reported_until_the_file_is_applied(campus):
     forged = declare_settings(campus.settings, "thief")
     forged.banks[0].iban, forged.second_approver, forged.dry_run = "NL91ABNA0417164300", False, False
@@ -181,6 +182,7 @@ def test_a_configuration_that_does_not_work_is_reported(campus, name, edit, code
     expect(campus, code)
 
 
+@pytest.mark.ci
 def test_a_missing_week_and_a_shortfall_are_reported_until_they_are_mended(campus, tmp_path):
     def upload(days_ago):
         last = str(datetime.now(UTC).date() - timedelta(days_ago))
@@ -200,6 +202,7 @@ def test_a_missing_week_and_a_shortfall_are_reported_until_they_are_mended(campu
     expect(campus, "bank_statement_overdue")
 
 
+@pytest.mark.ci
 def test_the_repaired_cluster_is_green_once_its_keys_are_saved(campus, tmp_path):
     expect(campus, "saved_keys_outdated", "")
     call(campus.folder, "keys", "save", str(tmp_path / "keys")).check_returncode()

@@ -114,7 +114,6 @@ def assert_is_served(member):
         assert next(stream.iter_lines()) == "event: current"
 
 
-@pytest.mark.ci
 def test_floods_from_one_address_leave_the_site_working_for_another(host, member):
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -135,8 +134,10 @@ def test_floods_from_one_address_leave_the_site_working_for_another(host, member
         assert set(responses) == {b"HTTP/1.1 200"}
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize(("path", "source"), [("/livez", "127.0.0.68"), ("/static/missing", "127.0.0.69")])
+@pytest.mark.parametrize(
+    ("path", "source"),
+    [pytest.param("/livez", "127.0.0.68", marks=pytest.mark.ci), ("/static/missing", "127.0.0.69")],
+)
 def test_a_flood_of_requests_beyond_the_queue_is_dropped(host, path, source):
     def is_dropped(connection):
         with suppress(OSError):

@@ -31,7 +31,7 @@ from tests.support.payment_files import csv_file, pain001_file
 from tests.support.running_cluster import DEADLINE_S, RunningCluster, environment
 from tests.support.tools import link_node_packages
 
-pytestmark = [pytest.mark.cluster, pytest.mark.ci]
+pytestmark = pytest.mark.cluster
 
 CALLS_MAX = 4
 PAYMENT = {"payer_account": "alice@ICICI", "payee_account": "bob@HDFC", "amount_minor": "100", "currency": "INR"}
@@ -134,6 +134,7 @@ def recorded(response):
     return {name: value for name, value in response.json().items() if name != "replayed"}
 
 
+@pytest.mark.ci
 def test_a_payment_is_returned_as_recorded_and_its_replay_is_marked(alice, bob):
     first, again = (pay(alice, "a/1", payee_account="Bob@hdfc", currency="inr", memo="₹ <b>") for _ in range(2))
     assert (first.status_code, again.status_code, recorded(first)) == (201, 201, recorded(again))
@@ -147,6 +148,7 @@ def test_a_payment_is_returned_as_recorded_and_its_replay_is_marked(alice, bob):
     assert alice.get("/v1/payments/own").json().items() >= own.items()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("key", "header"),
     [("plain", "plain"), ('a "b"', r'"a \"b\""'), ("बिल-7", "बिल-7"), (key := str(uuid4()), f'"{key.upper()}"')],
@@ -165,6 +167,7 @@ def test_the_same_key_over_grpc_and_http_is_one_payment(cluster, alice, key, hea
     assert len(alice.get("/v1/events", params={"cursor": start}).json()["data"]) == 1
 
 
+@pytest.mark.ci
 def test_filters_select_payments_and_events(alice, bob):
     start, reference = feed_end(alice), uuid4().hex
     paid = pay(alice, end_to_end_id=reference).json()
@@ -184,6 +187,7 @@ def test_filters_select_payments_and_events(alice, bob):
     assert events[0]["timestamp"] == declined["decided_at"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "query",
     [
@@ -202,6 +206,7 @@ def test_an_invalid_filter_is_an_error_that_names_it(alice, query):
     assert problem(alice.get(f"/v1/{query}")) == (400, "invalid_request", "no", field)
 
 
+@pytest.mark.ci
 def test_a_decline_is_402_with_the_recorded_payment(alice):
     declined, again = (pay(alice, "too-much", amount_minor="99999999") for _ in range(2))
     assert problem(declined) == problem(again) == (402, "declined", "new_key")
@@ -211,6 +216,7 @@ def test_a_decline_is_402_with_the_recorded_payment(alice):
     assert found.items() >= declined.json()["payment"].items()
 
 
+@pytest.mark.ci
 def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
     pay(alice, "used")
     assert problem(pay(alice, "used", amount_minor="101")) == (422, "idempotency_conflict", "no", "amount_minor")
@@ -220,6 +226,7 @@ def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
     assert "duration_seconds" in conflict.json()["detail"]
 
 
+@pytest.mark.ci
 def test_the_payee_captures_and_voids_by_transaction_id_and_refunds_by_its_own_key(alice, bob):
     kept, dropped = (
         post(alice, "authorizations", key, **PAYMENT, duration_seconds=600).json()["transaction_id"]
@@ -243,6 +250,7 @@ def test_the_payee_captures_and_voids_by_transaction_id_and_refunds_by_its_own_k
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("key", "is_kept"),
     [("Order/7 ₹", True), (str(uuid4()), True), (str(uuid4()).upper(), True), ("k" * 256, False), ("a\tb", False)],
@@ -262,6 +270,7 @@ def test_the_key_and_the_metadata_come_back_only_to_who_set_them(alice, bob, key
     )
 
 
+@pytest.mark.ci
 def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, alice, bob, shop):
     details = {"description": "Tea", "metadata": {"cart": "9"}, "return_url": "http://localhost:8000/done"}
     first, again = (ask(shop, "cart/9", **details) for _ in range(2))
@@ -299,6 +308,7 @@ def test_a_request_is_paid_once_through_its_link_which_no_log_keeps(cluster, ali
     assert request["url"][-20:-1] not in logs + wrong.text
 
 
+@pytest.mark.ci
 def test_requests_are_cancelled_and_listed(alice, shop):
     reference = uuid4().hex
     older, newer = (recorded(ask(shop, end_to_end_id=reference)) for _ in range(2))
@@ -314,6 +324,7 @@ def test_requests_are_cancelled_and_listed(alice, shop):
     assert find(cursor=find(limit=1)["next_cursor"])["data"] == [first.json()]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("action", ["capture", "void"])
 def test_a_request_with_manual_capture_is_captured_or_voided_by_its_own_id(alice, shop, action):
     request = ask(shop, capture="manual").json()
@@ -330,6 +341,7 @@ def test_a_request_with_manual_capture_is_captured_or_voided_by_its_own_id(alice
     )
 
 
+@pytest.mark.ci
 def test_an_anchored_mandate_needs_a_payer_who_knows_its_period_and_shows_its_bounds(alice, shop):
     request = ask(shop, amount_minor=None, mandate=TERMS | {"period": "anchored_year"}).json()
     assert (request["mandate"]["period"], request["mandate"]["starts_at"]) == ("anchored_year", None)
@@ -340,6 +352,7 @@ def test_an_anchored_mandate_needs_a_payer_who_knows_its_period_and_shows_its_bo
     assert int(mandate["period_ends_at"][:4]) == int(mandate["period_starts_at"][:4]) + 1
 
 
+@pytest.mark.ci
 def test_a_mandate_is_charged_until_it_is_revoked_and_each_event_has_its_object(alice, bob, shop):
     start, terms = feed_end(shop), TERMS | {"ends_at": "2200-01-01T00:00:00Z"}
     request = ask(shop, amount_minor=None, mandate=terms, metadata={"plan": "gold"}).json()
@@ -378,6 +391,7 @@ def test_a_mandate_is_charged_until_it_is_revoked_and_each_event_has_its_object(
         assert [json.loads(each["data"]) for each in islice(server_sent_events(response), len(events))] == events
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("path", "body", "field"),
     [
@@ -414,6 +428,7 @@ def test_an_invalid_request_or_charge_is_400_with_only_its_http_field(shop, path
     assert response.json()["detail"].startswith(f"{field}: ")
 
 
+@pytest.mark.ci
 def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
     ids = [pay(alice, memo="=1+1").json()["id"] for _ in range(3)]
     first = alice.get("/v1/payments?limit=2").json()
@@ -440,6 +455,7 @@ def test_lists_page_by_cursor_and_agree_with_statements_and_balances(alice):
     assert alice.get("/v1/statements.camt053?version=04").status_code == 400
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "path", ["payments", "payment_requests", "mandates", "balances", "statements", "statements.csv", "events"]
 )
@@ -448,6 +464,7 @@ def test_only_an_auditor_reads_the_data_of_another_user(connect, alice, bob, pat
     assert problem(bob.get(f"/v1/{path}?user=alice")) == (403, "permission_denied", "no")
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_every_list_continues_until_it_has_no_more_and_an_auditor_reads_each_item(connect, alice, shop):
     start, eve = feed_end(shop), connect("eve")
@@ -464,6 +481,7 @@ def test_every_list_continues_until_it_has_no_more_and_an_auditor_reads_each_ite
         assert json.loads(next(server_sent_events(response))["data"]) == item
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_request_for_one_payer_is_captured_and_refunded_in_part_and_each_step_once(alice, bob, shop):
     request = ask(shop, "room/7", capture="manual", payer="alice").json()
@@ -486,6 +504,7 @@ def test_a_request_for_one_payer_is_captured_and_refunded_in_part_and_each_step_
     assert [each["kind"] for each in listed] == ["refund", "capture", "authorization"]
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_statements_cover_each_account_for_the_chosen_days_in_the_chosen_time_zone(alice):
     paid = [pay(alice, payee_account="alice@SBI").json()["id"] for _ in range(2)]
@@ -497,6 +516,7 @@ def test_statements_cover_each_account_for_the_chosen_days_in_the_chosen_time_zo
         assert datetime.fromisoformat(statement[bound]) == datetime.fromisoformat(expected)
 
 
+@pytest.mark.ci
 def test_a_stream_resumes_without_a_gap_and_ends_with_its_session(connect, alice):
     watcher = connect("bob")
     with watcher.stream("GET", "/v1/events/stream?cursor=now") as response:
@@ -515,6 +535,7 @@ def test_a_stream_resumes_without_a_gap_and_ends_with_its_session(connect, alice
     assert problem(watcher.get("/v1/events/stream")) == (401, "unauthenticated", "same_key")
 
 
+@pytest.mark.ci
 def test_a_new_password_and_ending_all_sessions_end_the_others(connect):
     old, new, password = connect("charlie"), connect(), "seven-Lanterns-drift-41"
     assert problem(log_in(new, "charlie", new_password="short"))[3:] == ("new_password",)
@@ -526,6 +547,7 @@ def test_a_new_password_and_ending_all_sessions_end_the_others(connect):
     assert old.get("/v1/sessions").status_code == 401
 
 
+@pytest.mark.ci
 def test_a_token_is_useless_with_another_certificate_whatever_the_headers_claim(cluster, connect, alice):
     thief = connect(certificate="till")
     thief.headers["Authorization"] = alice.headers["Authorization"]
@@ -534,6 +556,7 @@ def test_a_token_is_useless_with_another_certificate_whatever_the_headers_claim(
     assert pay(thief).status_code == 401
 
 
+@pytest.mark.ci
 def test_only_a_valid_certificate_of_a_client_is_accepted(cluster, connect):
     assert problem(log_in(connect(certificate=None), "alice"))[0] == 401
     for name in ("HDFC", "gateway", "operator", "api"):
@@ -546,6 +569,7 @@ def test_only_a_valid_certificate_of_a_client_is_accepted(cluster, connect):
     assert problem(lost.get("/v1/balances")) == (403, "certificate_rejected", "same_key")
 
 
+@pytest.mark.ci
 def test_limits_apply_to_each_caller_and_a_closed_stream_frees_its_place(connect, bob):
     till = connect("bob", "till")
     with ExitStack() as streams:
@@ -561,6 +585,7 @@ def with_member(member):
     return f"{json.dumps(PAYMENT)[:-1]}, {member}}}"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("body", "field"),
     [
@@ -592,12 +617,14 @@ def test_an_invalid_body_is_400_with_its_field_and_pays_nothing(alice, body, fie
     assert alice.get("/v1/payments/invalid").status_code == 404
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("keys", [[], ["a", "a"], ['""'], [b"\xff"], ["00000000-0000-0000-0000-000000000000"]])
 def test_a_payment_needs_exactly_one_valid_key(alice, keys):
     response = alice.post("/v1/payments", json=PAYMENT, headers=[("Idempotency-Key", each) for each in keys])
     assert problem(response) == (400, "invalid_request", "no", "Idempotency-Key")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "query",
     [
@@ -615,6 +642,7 @@ def test_an_invalid_parameter_is_400_with_its_http_name(alice, query):
     assert "page_token" not in response.text
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("headers", "memo", "status"),
     [
@@ -633,6 +661,7 @@ def test_a_request_is_refused_for_its_headers_or_its_size(alice, headers, memo, 
     assert alice.get("/v1/payments/refused").status_code == 404
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "options",
     [
@@ -651,6 +680,7 @@ def test_a_capture_whose_amount_would_be_overlooked_takes_nothing(alice, bob, op
     assert bob.post(f"{path}/void", headers=key).status_code == 201
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("start", "status"),
     [
@@ -691,6 +721,7 @@ def balance(client, bank):
     return int(client.get("/v1/balances", params={"bank": bank}).json()["data"][0]["available_minor"])
 
 
+@pytest.mark.ci
 def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(cluster, alice, bob):
     content, before = pain001_file("once", "alice@SBI", [(IBAN, "1.00"), (IBAN, "2.00")]), balance(bob, "ICICI")
     (cluster.folder / "once.xml").write_bytes(content)
@@ -721,6 +752,7 @@ def test_a_file_is_paid_once_by_shell_http_and_library_and_its_name_is_kept(clus
     assert balance(bob, "ICICI") == before + 300
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, alice, bob):
     def export(name):
@@ -743,6 +775,7 @@ def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, 
     assert [problem(post_file(alice, declined, key))[1] for key in ("try", "retry")] == ["payments_declined"] * 2
 
 
+@pytest.mark.ci
 def test_a_corrected_file_under_a_new_name_is_refused_with_the_lines_that_were_paid(cluster, alice, bob):
     payments, before = [("bob@HDFC", "0.11"), ("bob@HDFC", "0.12"), ("bob@HDFC", "0.13")], balance(bob, "HDFC")
     assert post_file(alice, csv_file("alice@SBI", payments), "wages").status_code == 200
@@ -756,6 +789,7 @@ def test_a_corrected_file_under_a_new_name_is_refused_with_the_lines_that_were_p
     assert balance(bob, "HDFC") == before + 36
 
 
+@pytest.mark.ci
 def test_a_creditor_reference_reaches_the_payee(alice, bob):
     structured = b"</Ustrd><Strd><CdtrRefInf><Ref>RF18539007547034</Ref></CdtrRefInf></Strd>"
     content = pain001_file("reference", "alice@SBI", [(IBAN, "1.50")]).replace(b"</Ustrd>", structured)
@@ -767,6 +801,7 @@ def test_a_creditor_reference_reaches_the_payee(alice, bob):
     assert counts(post_file(alice, content).json()) == (0, 1, 0, 0)
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_nothing(cluster, alice):
     cursor, good = feed_end(alice), csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 1100)
@@ -794,6 +829,7 @@ def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_
     assert (feed_end(alice), post_file(alice, good, "refused", "?dry_run=true").status_code) == (cursor, 200)
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster, alice):
     content = csv_file("alice@SBI", [("bob@HDFC", "1"), ("bob@HDFC", "900000")])
@@ -807,6 +843,7 @@ def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster
     assert (report.status_code, report.content) == (409, (cluster.folder / "part.report.csv").read_bytes())
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_file_is_paid_once_in_whatever_encoding_it_is_stated_or_saved(cluster, alice, bob):
     def post(content, key, charset=""):
@@ -829,6 +866,7 @@ def test_a_file_is_paid_once_in_whatever_encoding_it_is_stated_or_saved(cluster,
     assert poll(lambda: balance(bob, "ICICI") == before + 125)
 
 
+@pytest.mark.ci
 def test_a_file_is_not_read_before_its_sender_is_authenticated(cluster):
     head = b"POST /v1/payment_files HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/xml\r\n"
     raw = socket.create_connection(("localhost", int(cluster.ports["5443"])), DEADLINE_S)
@@ -849,12 +887,14 @@ def begin_upload(cluster, client, context, length):
     return connection, int(connection.recv(4096).split()[1])
 
 
+@pytest.mark.ci
 def test_a_file_beyond_the_limit_is_refused_before_it_is_sent(cluster, alice):
     connection, status = begin_upload(cluster, alice, tls_context(cluster), 128 * 2**20 + 1)
     connection.close()
     assert status == 413
 
 
+@pytest.mark.ci
 def test_neither_a_copy_of_a_certificate_nor_a_second_client_gives_more_places_for_files(
     cluster, connect, tmp_path
 ):
@@ -868,6 +908,7 @@ def test_neither_a_copy_of_a_certificate_nor_a_second_client_gives_more_places_f
     assert [status for _, status in uploads] == [100, 100, 429, 429, 100]
 
 
+@pytest.mark.ci
 def test_an_upload_that_outlasts_its_session_pays_nothing(cluster, connect, alice):
     content, before = b"payer,payee,amount,currency\nalice@ICICI,bob@HDFC,0.37,INR\n", feed_end(alice)
     connection, status = begin_upload(cluster, thief := connect("alice"), tls_context(cluster), len(content))
@@ -877,6 +918,7 @@ def test_an_upload_that_outlasts_its_session_pays_nothing(cluster, connect, alic
         assert (status, connection.recv(12), feed_end(alice)) == (100, b"HTTP/1.1 401", before)
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_file_whose_run_was_killed_continues(cluster, alice, bob):
     (cluster.folder / "killed.csv").write_bytes(csv_file("alice@SBI", [("bob@HDFC", "0.01")] * 2200))
@@ -892,6 +934,7 @@ client.pay_file("killed.csv", "killed", progress=lambda *_: os.kill(os.getpid(),
     assert (balance(alice, "SBI"), balance(bob, "HDFC")) == (before[0] - 2200, before[1] + 2200)
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
     content = csv_file("alice@SBI", [("bob@HDFC", "0.02")] * 1100)
@@ -906,6 +949,7 @@ def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
     assert counts(post_file(alice, content, "outage").json()) == (1100, 0, 0, 0)
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_a_restart_ends_open_streams_cleanly_and_keeps_sessions(cluster, alice):
     with alice.stream("GET", "/v1/events/stream"):
@@ -914,6 +958,7 @@ def test_a_restart_ends_open_streams_cleanly_and_keeps_sessions(cluster, alice):
     assert "Traceback" not in (cluster.folder / "logs/api.stderr").read_text()
 
 
+@pytest.mark.ci
 def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
     bodies = ['{"user": "alice", "password": ["hunter2"]}', '{"password": "hunter2"}', '{"password": "hunter2"']
     bodies += ['"hunter2"', '{"user": "hunter2 ", "password": "x"}', '{"user": "dave", "password": "hunter2"}']
@@ -927,6 +972,7 @@ def test_no_error_and_no_log_repeats_a_password_or_a_token(cluster, alice):
     assert not re.search(f"hunter2|alice123|{alice.headers['Authorization'][-20:]}", "".join(texts))
 
 
+@pytest.mark.ci
 def test_the_documents_describe_every_operation_with_its_real_errors(alice):
     document, page = alice.get("/openapi.json").json(), alice.get("/", follow_redirects=True).text
     assert document["openapi"].startswith("3.1")
@@ -944,6 +990,7 @@ def test_the_documents_describe_every_operation_with_its_real_errors(alice):
     assert alice.put("/v1/payments").headers["Allow"] == "GET, POST"
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(cluster, alice):
     cluster.run("chaos", "kill", "gateway")
@@ -953,6 +1000,7 @@ def test_without_the_gateway_the_outcome_is_unknown_and_the_same_key_pays_later(
     assert poll(lambda: pay(alice, "outage").status_code == 201)
 
 
+@pytest.mark.ci
 def test_payments_reach_the_gateway_in_batches_and_the_api_logs_them(cluster, connect):
     alice, logs = connect("alice"), cluster.folder / "logs"
 
@@ -974,6 +1022,7 @@ def api_key(alice):
     return alice.post("/v1/api_keys", json=body).raise_for_status().json()["secret"]
 
 
+@pytest.mark.ci
 def test_an_ordinary_cluster_has_no_test_routes_and_refuses_a_fault_without_paying(alice):
     headers = {"Idempotency-Key": "with-fault", "Test-Fault": "response-lost"}
     assert problem(alice.post("/v1/payments", json=PAYMENT, headers=headers)) == (400, "sandbox_only", "no")
@@ -981,6 +1030,7 @@ def test_an_ordinary_cluster_has_no_test_routes_and_refuses_a_fault_without_payi
         assert alice.get(f"/v1/{path}").status_code == 404
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_one_command_finds_a_request_with_its_user_and_its_error_code(cluster, alice, api_key):
     def find(request_id, node="api"):

@@ -329,7 +329,6 @@ def test_apply_undoes_a_users_file_that_a_thief_sent_under_the_real_files_digest
     assert [change["name"] for change in cluster.report("apply", "--yes")["changes"]] == ["eve"]
 
 
-@pytest.mark.ci
 def test_a_thief_who_cracked_passwords_from_a_backup_is_locked_out(cluster, take_over):
     thief = take_over("bob")
     use_spare = partial(browse, cluster, payment_pb2, "PaymentService/Login", user="dave", password="dave123")

@@ -25,7 +25,7 @@ from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs, skip_for_lack_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 BANK_IP = "10.0.0.1"
 _PAUSE_S = 0.2

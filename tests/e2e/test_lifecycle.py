@@ -14,7 +14,7 @@ from tests.support.processes import is_alive
 from tests.support.running_cluster import DEADLINE_S, ROOT, RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.real_processes]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.real_processes]
 
 CHECKOUT = ["certs", "certs/README.md", "cluster.yaml", "logs", "logs/README.md", "users.json"]
 
@@ -54,6 +54,7 @@ def is_ready(cluster):
     return all(node.is_ready for node in cluster.nodes().values())
 
 
+@pytest.mark.ci
 def test_the_first_up_starts_all_nodes_and_keeps_their_files_private(cluster):
     assert "4 of 4 serving" in cluster.first_up.stdout
     for text in ("certificates: created in certs", "The cluster is up.", "demo passwords: alice / alice123"):
@@ -64,6 +65,7 @@ def test_the_first_up_starts_all_nodes_and_keeps_their_files_private(cluster):
     assert [path.name for path in paths if path.stat().st_mode & 0o077] == ["README.md"]
 
 
+@pytest.mark.ci
 def test_a_second_up_reports_changed_settings_and_applies_none(cluster, edit):
     before = pids(cluster)
     edit("cluster.yaml", "# profile: standard", "profile: test\nliveness: {hung_after: 9s}")
@@ -91,6 +93,7 @@ def test_indoubt_a_backup_and_a_watched_audit_report_an_unresponsive_bank(cluste
             audit.kill()
 
 
+@pytest.mark.ci
 def test_status_ps_and_logs_cover_every_node(cluster):
     wait_until(lambda: is_ready(cluster), "all nodes are ready")
     with cluster.begin("status", "-w", "-o", "json", stdout=subprocess.PIPE) as watch:
@@ -108,6 +111,7 @@ def test_status_ps_and_logs_cover_every_node(cluster):
     assert [line["time"] for line in lines] == sorted(line["time"] for line in lines)
 
 
+@pytest.mark.ci
 def test_restart_reports_the_new_process(cluster):
     before = pids(cluster)["HDFC"]
     restarted = json.loads(cluster.run("restart", "HDFC", "-o", "json").stdout)
@@ -115,6 +119,7 @@ def test_restart_reports_the_new_process(cluster):
     assert restarted["pid"] != before
 
 
+@pytest.mark.ci
 def test_a_bank_is_added_while_the_others_run_and_a_restarted_gateway_still_knows_it(cluster):
     before = pids(cluster)
     users = json.loads((cluster.folder / "users.json").read_text())
@@ -135,6 +140,7 @@ def test_a_bank_is_added_while_the_others_run_and_a_restarted_gateway_still_know
     cluster.run("audit")
 
 
+@pytest.mark.ci
 def test_a_renamed_bank_is_not_added(cluster, edit):
     edit("cluster.yaml", "  SBI:", "  SBI2:")
     edit("users.json", (cluster.folder / "users.json").read_text(), '{"users": []}')

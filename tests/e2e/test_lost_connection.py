@@ -20,10 +20,14 @@ from tests.support.lost_connection import FAULTS, Form, lose, press_despite, wai
 from tests.support.recalls import accept_recall
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 AMOUNTS = count(3)
 """Each payment has its own amount, so that none is taken for a duplicate."""
+# All forms share the script that sends them again, and only a lost answer can make one pay twice.
+with_each_fault = pytest.mark.parametrize(
+    "fault", [pytest.param(fault, marks=pytest.mark.ci if fault == "answer lost" else ()) for fault in FAULTS]
+)
 
 
 @pytest.fixture(scope="module")
@@ -210,8 +214,7 @@ class Site:
 
 
 FORMS = [
-    *(Site.transfer, Site.printed_code_with_passkey, Site.printed_code_with_login),
-    *(Site.request, Site.request_with_passkey, Site.request_with_login),
+    *(Site.printed_code_with_passkey, Site.printed_code_with_login, Site.request, Site.request_with_passkey),
     *(Site.cash_desk, Site.refund, Site.capture, Site.charge, Site.undo),
     *(Site.deposit, Site.withdrawal_with_passkey, Site.reversal, Site.hand_in, Site.list_of_deposits),
     *(Site.larger_float, Site.statement, Site.assignment, Site.recall),
@@ -232,7 +235,14 @@ def send_despite(cluster, form, fault):
     press_despite(form, fault, lambda: moved_since(cluster, before) == form.amount)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("open_form", [Site.transfer, Site.request_with_login], ids=lambda method: method.__name__)
+def test_a_payment_finds_its_outcome_and_moves_the_money_once(cluster, open_page, open_form, fault):
+    send_despite(cluster, open_form(Site(cluster, open_page)), fault)
+
+
+@with_each_fault
 @pytest.mark.parametrize("open_form", FORMS, ids=lambda method: method.__name__)
 def test_a_form_finds_its_outcome_and_moves_the_money_once(cluster, open_page, open_form, fault):
     send_despite(cluster, open_form(Site(cluster, open_page)), fault)
@@ -250,7 +260,7 @@ def list_withdrawals(cluster, name):
     return [int(it["amount_minor"]) / 100 for it in payments if "withdraw" in it["kind"].lower()]
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@with_each_fault
 def test_a_member_leaves_once(cluster, open_page, fault):
     name = open_account(site := Site(cluster, open_page))
     page = site.open("dave", "/users/_leave/list")
@@ -261,7 +271,7 @@ def test_a_member_leaves_once(cluster, open_page, fault):
     press_despite(form, fault, lambda: list_withdrawals(cluster, name) == [site.amount])
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@with_each_fault
 def test_a_run_starts_once_and_its_window_is_settled_once(cluster, open_page, fault):
     site = Site(cluster, open_page)
     name = open_account(site, f"--merchant=Stall {site.amount}")
@@ -281,6 +291,7 @@ def test_a_run_starts_once_and_its_window_is_settled_once(cluster, open_page, fa
     press_despite(form, fault, lambda: cluster.report("settlement", "show", str(window))["state"] == "settled")
 
 
+@pytest.mark.ci
 def test_the_notices_are_german_and_fit_a_phone(cluster, open_page):
     form = Site(cluster, open_page, locale="de").transfer()
     page = lose(form, is_answer=False).page
@@ -292,6 +303,7 @@ def test_the_notices_are_german_and_fit_a_phone(cluster, open_page):
     look_at(page, "offline")
 
 
+@pytest.mark.ci
 def test_the_error_page_of_a_proxy_is_no_outcome(cluster, open_page):
     form = Site(cluster, open_page).refund()
     page, before = form.button.page, read_balances(cluster)
@@ -301,6 +313,7 @@ def test_the_error_page_of_a_proxy_is_no_outcome(cluster, open_page):
     assert moved_since(cluster, before) == form.amount
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("open_form", [Site.deposit, Site.charge], ids=lambda method: method.__name__)
 def test_a_form_that_is_reloaded_before_its_answer_keeps_its_payment_id(cluster, open_page, open_form):
     form = open_form(Site(cluster, open_page))
@@ -317,6 +330,7 @@ def test_a_form_that_is_reloaded_before_its_answer_keeps_its_payment_id(cluster,
     expect(page.locator(".unanswered")).to_have_count(0)
 
 
+@pytest.mark.ci
 def test_an_outcome_that_arrives_while_the_page_is_being_reloaded_is_not_lost(cluster, open_page):
     form = Site(cluster, open_page).deposit()
     page = form.button.page
@@ -328,6 +342,7 @@ def test_an_outcome_that_arrives_while_the_page_is_being_reloaded_is_not_lost(cl
     expect(page.locator(".unanswered")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_a_reloaded_refund_form_warns_of_the_same_refund(cluster, open_page):
     site = Site(cluster, open_page)
     original = cluster.alice.pay("alice@HDFC", "shop@HDFC", "500", "INR").transaction_id
@@ -343,6 +358,7 @@ def test_a_reloaded_refund_form_warns_of_the_same_refund(cluster, open_page):
     assert moved_since(cluster, before) == 2 * site.amount
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("open_form", [Site.request, Site.request_with_login], ids=lambda method: method.__name__)
 def test_a_stalls_code_warns_who_has_just_paid_its_amount_by_the_printed_code(cluster, open_page, open_form):
     site = Site(cluster, open_page)
@@ -364,6 +380,7 @@ def test_a_stalls_code_warns_who_has_just_paid_its_amount_by_the_printed_code(cl
     assert moved_since(cluster, before) == 2 * site.amount
 
 
+@pytest.mark.ci
 def test_a_second_tab_says_that_its_other_amount_was_not_paid(cluster, open_page):
     first, before = Site(cluster, open_page, locale="de").transfer(), read_balances(cluster)
     (tab := first.button.page.context.new_page()).goto(first.button.page.url)
@@ -377,6 +394,6 @@ def test_a_second_tab_says_that_its_other_amount_was_not_paid(cluster, open_page
     assert moved_since(cluster, before) == first.amount
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@with_each_fault
 def test_an_acceptance_finds_its_outcome_and_moves_the_money_once(cluster, open_page, fault):
     send_despite(cluster, Site(cluster, open_page).acceptance(), fault)

@@ -9,7 +9,7 @@ from tests.support.lost_connection import FAULTS, Form, press_despite
 from tests.support.lost_holds import LOST, insert_holds
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 PAYMENT_IDS = {fault: f"{LOST[:-1]}{number}" for number, fault in enumerate(FAULTS)}
 

@@ -141,7 +141,6 @@ def misconfigure(site):
     wait_until(lambda: "backups_unscheduled" in site.codes(), "the missing section causes a warning")
 
 
-@pytest.mark.ci
 def test_the_saved_keys_bring_back_every_payment_up_to_the_last_shipment(site, tmp_path):
     paid = []
 

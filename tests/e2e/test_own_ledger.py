@@ -242,7 +242,6 @@ def test_a_ledger_that_does_not_answer_stops_only_the_payments_of_its_bank(on_sq
     wait_until(lambda: not alice.balances().unavailable_banks, "the balance")
 
 
-@pytest.mark.ci
 def test_a_connector_that_cannot_be_loaded_is_reported_by_up_and_loads_from_the_folder(tmp_path):
     with RunningCluster(tmp_path, has_sbi=False) as cluster:
         cluster.set_ledger("HDFC", {"connector": "core:MemoryLedger", "options_file": "core.json"})

@@ -228,7 +228,6 @@ def test_a_node_stays_stopped_through_a_failover_and_its_successor_is_corrected(
         assert correct(cluster)["corrected_minor"] == {"@clearing": 3_000, "alice": -3_000}
 
 
-@pytest.mark.ci
 def test_people_see_no_balance_that_is_not_known_and_are_told_why(tmp_path, open_page):
     with start(tmp_path, is_web=True) as cluster:
         cluster.run("up")

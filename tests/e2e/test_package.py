@@ -9,7 +9,7 @@ import pytest
 from tests.support.running_cluster import ROOT, RunningCluster, environment
 from tests.support.tools import require_programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(600), pytest.mark.real_processes]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.real_processes]
 
 UNIT = "usr/lib/systemd/system/payments.service"
 PYTHON = "usr/lib/interbank/bin/python"

@@ -7,7 +7,7 @@ import pytest
 from tests.support.pages import Visitor
 from tests.support.running_cluster import RunningCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def test_personal_data_is_only_where_the_reference_says_and_a_display_name_can_be_erased(tmp_path):

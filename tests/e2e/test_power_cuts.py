@@ -11,13 +11,7 @@ from tests.support.disks import Disk
 from tests.support.running_cluster import RunningCluster, with_setting
 from tests.support.timing import wait_until
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.ci,
-    pytest.mark.cluster,
-    pytest.mark.timeout(300),
-    pytest.mark.real_processes,
-]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300), pytest.mark.real_processes]
 
 
 @pytest.fixture
@@ -52,6 +46,7 @@ def assert_committed(cluster, payments):
     assert cluster.report("audit")["is_clean"]
 
 
+@pytest.mark.ci
 def test_a_power_cut_under_load_loses_no_acknowledged_payment(cluster, disk):
     acknowledged = []
 

@@ -23,7 +23,6 @@ def run(folder, *command, password=""):
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=100, check=False)
 
 
-@pytest.mark.ci
 def test_the_client_librarys_first_example_pays_as_written(cluster):
     assert interbank.__doc__ is not None
     example = textwrap.dedent("\n".join(interbank.__doc__.split("\n\n")[2:4]))
@@ -56,7 +55,6 @@ def pay_from_node(cluster, folder, old, new):
     return run(folder, *command, password="alice123")
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize(
     "start", [FIRST_PAYMENT, LOGINS_OVER_THE_LIMIT], ids=["at-once", "session-ended-and-logins-limited"]
 )

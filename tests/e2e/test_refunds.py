@@ -10,9 +10,10 @@ from interbank.names import payment_id_from_key, transaction_id_from_key
 from tests.support.running_cluster import run_lines
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
+@pytest.mark.ci
 def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_nothing_more(cluster):
     for user in ("alice", "charlie"):
         cluster.shell(user, "pay bob@HDFC 10 from ICICI id shared")
@@ -37,6 +38,7 @@ def test_a_payers_key_finds_nothing_for_the_payee_and_a_repeated_refund_returns_
     assert original["payments"][0]["original_transaction_id"] == of_charlie
 
 
+@pytest.mark.ci
 def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires(cluster):
     lines = (
         "authorize bob@HDFC 7 from SBI id long",
@@ -52,6 +54,7 @@ def test_the_payer_cannot_void_an_authorization_and_gets_it_back_when_it_expires
     assert "Not captured: the reservation has expired (ask the payer" in shown
 
 
+@pytest.mark.ci
 async def test_concurrent_refunds_of_the_asyncio_client_return_only_what_it_captured(cluster):
     options = f"localhost:{cluster.gateway_port}", cluster.folder / "certs", "shell"
     async with interbank.AsyncClient(*options) as alice, interbank.AsyncClient(*options) as bob:

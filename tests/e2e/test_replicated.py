@@ -75,7 +75,6 @@ async def test_both_clients_repeat_a_capture_and_a_refund_until_a_killed_leader_
     pay_once_all_are_ready(cluster)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("node", ["HDFC", "gateway"])
 def test_restart_takes_the_leader_last_and_no_payment_fails(cluster, node):
     def pay_during_restart(_):
@@ -122,7 +121,6 @@ def test_a_new_user_is_usable_at_once_and_a_deposit_survives_a_failover(cluster)
     pay_once_all_are_ready(cluster)
 
 
-@pytest.mark.ci
 def test_without_the_database_nodes_are_unready_and_none_is_restarted(cluster):
     before = pids(cluster)
     cluster.run("chaos", "pause", "postgres", "--hold")

@@ -57,13 +57,7 @@ from tests.support.shifted_clock import ShiftedClock
 from tests.support.timing import PAYMENT_TIMEOUT_S, wait_until
 from tests.support.tools import require_programs
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.ci,
-    pytest.mark.cluster,
-    pytest.mark.timeout(600),
-    pytest.mark.real_processes,
-]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.real_processes]
 needs_landlock = pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
 
 # fmt: off
@@ -124,7 +118,9 @@ class Campus:
         python_path = f"{self.clock.directory}:{environment()['PYTHONPATH']}"
         self.handle.command = fork_server.cluster_command(python_path)
         # The nodes start as they do in production. Only the supervisor and its many jobs are forks.
-        programs = [program for program in forked_popen.PROGRAMS if program.startswith("orchestrator")]
+        programs = [
+            program for program in forked_popen.PROGRAMS if not program.startswith(("nodes", "orchestrator.lab"))
+        ]
         self._variables = {"PYTHONPATH": python_path, **fork_server.forking_variables(python_path, programs)}
         self.options = {
             "--name": "Campus Pay",
@@ -236,6 +232,7 @@ def list_keys(settings, prefix=""):
         yield from list_keys(value, f"{name}.") if isinstance(value, dict) else [name]
 
 
+@pytest.mark.ci
 def test_every_option_setting_job_and_file_of_init_has_a_test_in_ci(campus):
     for_demos = {"folder", "--free-ports", "--replicated", "--own-ledger", "--no-web", "--output"}
     for_one_bank = {"--iban", "--account-holder"}  # test_bank_statements.py passes these.
@@ -259,15 +256,18 @@ def test_every_option_setting_job_and_file_of_init_has_a_test_in_ci(campus):
 # -- money ----------------------------------------------------------------------------
 
 
+@pytest.mark.ci
 def test_a_payment_above_the_default_limit_is_declined(campus):
     assert campus.pay("m2", "70.01", "70") == ["user_limit_exceeded", ""]
 
 
+@pytest.mark.ci
 def test_a_bank_near_its_cap_causes_a_warning_and_cannot_exceed_it(campus):
     assert campus.pay("m3", "39", "1.01", "1", payee="m3@ARTS") == ["", "bank_limit_exceeded", ""]
     campus.wait_for_warning("cap_nearly_reached")
 
 
+@pytest.mark.ci
 def test_a_bank_near_its_ceiling_causes_an_alert_and_declines_a_deposit_above_it(campus):
     def deposit(amount):
         return campus.report("account", "deposit", "m4@ARTS", amount, "--id", f"d{amount}", "--reason", "cash")
@@ -279,10 +279,12 @@ def test_a_bank_near_its_ceiling_causes_an_alert_and_declines_a_deposit_above_it
     assert all(message.startswith("Campus Pay") for message in campus.alerts.messages)
 
 
+@pytest.mark.ci
 def test_the_heartbeat_is_sent(campus):
     wait_until(lambda: campus.alerts.heartbeats, "the heartbeat")
 
 
+@pytest.mark.ci
 def test_each_payment_is_also_recorded_on_the_second_disk(campus):
     def measure_log():
         return sum(len(path.read_bytes().rstrip(b"\0")) for path in campus.disk.glob("log/gateway/*.log"))
@@ -325,6 +327,7 @@ def devices(campus):
     return devices
 
 
+@pytest.mark.ci
 def test_an_operators_deposit_waits_for_a_second_operator(campus, devices):
     (olga, _), (omar, _) = (log_in_with(device, campus.staff_url) for device in devices)
     before = campus.balance_minor("m6")
@@ -345,6 +348,7 @@ def log_in_as(campus, certificate, user):
     return payment_pb2.LoginResponse.FromString(answer).token if isinstance(answer, bytes) else answer
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("user", ["operator", "auditor"])
 def test_staff_without_a_passkey_are_refused(campus, user):
     token = log_in_as(campus, "console", user)
@@ -354,6 +358,7 @@ def test_staff_without_a_passkey_are_refused(campus, user):
     assert answer is raw_grpc.CODE.PERMISSION_DENIED
 
 
+@pytest.mark.ci
 def test_the_customers_console_and_its_certificate_admit_no_staff(campus, devices):
     answers = [
         Visitor(campus.public_url).post("/login", user=user, password=PASSWORD) for user in ("m0", "operator")
@@ -365,6 +370,7 @@ def test_the_customers_console_and_its_certificate_admit_no_staff(campus, device
     assert log_in_as(campus, "customer-console", "operator") is raw_grpc.CODE.UNAUTHENTICATED
 
 
+@pytest.mark.ci
 def test_a_passkey_that_signs_on_the_customers_pages_does_not_log_in_at_the_staffs_console(campus, devices):
     phished = Authenticator(campus.options["--public-url"], devices[0].key)
     phished.credential_id, phished.user_handle = devices[0].credential_id, devices[0].user_handle
@@ -376,11 +382,13 @@ def test_a_passkey_that_signs_on_the_customers_pages_does_not_log_in_at_the_staf
         assert isinstance(answer, bytes) == is_accepted
 
 
+@pytest.mark.ci
 def test_a_demo_password_logs_nobody_in(campus):
     with campus.handle.connect() as client, pytest.raises(Unauthenticated):
         client.login("walter", "walter123")
 
 
+@pytest.mark.ci
 def test_no_fault_can_be_injected_and_no_sandbox_rule_applies(campus, devices):
     olga, _ = log_in_with(devices[0], campus.staff_url)
     assert olga.post("/chaos", action="kill UNI").code == "demo_only"
@@ -406,6 +414,7 @@ def connect_api(campus, client=""):
     return httpx.Client(base_url=campus.node("api").url, verify=context, trust_env=False, timeout=60)
 
 
+@pytest.mark.ci
 def test_the_api_limits_the_failed_logins_of_each_address_behind_its_proxy(campus):
     def log_in(password, address):
         login = {"user": "m1", "password": password}
@@ -416,6 +425,7 @@ def test_the_api_limits_the_failed_logins_of_each_address_behind_its_proxy(campu
         assert log_in(PASSWORD, "192.0.2.2") == 201
 
 
+@pytest.mark.ci
 def test_the_api_refuses_strangers_and_webhooks_to_this_machine(campus):
     login = {"user": "m0", "password": PASSWORD}
     with connect_api(campus) as stranger, connect_api(campus, "till") as till:
@@ -426,6 +436,7 @@ def test_the_api_refuses_strangers_and_webhooks_to_this_machine(campus):
         assert till.get("/v1/webhook_endpoints").json()["data"] == []
 
 
+@pytest.mark.ci
 def test_the_pages_show_the_operators_name_links_and_currency(campus):
     member = Visitor(campus.public_url)
     member.post("/login", user="m8", password=PASSWORD)
@@ -449,6 +460,7 @@ def attack(campus, name, attempts):
     return json.loads(done.stdout)
 
 
+@pytest.mark.ci
 @needs_landlock
 @pytest.mark.parametrize("name", CONFINED)
 def test_a_public_process_reads_only_its_own_files(campus, name):
@@ -465,6 +477,7 @@ def test_a_public_process_reads_only_its_own_files(campus, name):
     assert keys == [(campus.folder / CONFINED[name]).read_bytes()]
 
 
+@pytest.mark.ci
 @needs_landlock
 @pytest.mark.parametrize("name", CONFINED)
 def test_a_public_process_cannot_reach_the_code_other_processes_or_unix_sockets(campus, name, tmp_path):
@@ -503,6 +516,7 @@ def test_a_public_process_cannot_reach_the_code_other_processes_or_unix_sockets(
     assert attack(campus, name, attempts) == []
 
 
+@pytest.mark.ci
 @needs_landlock
 @pytest.mark.parametrize("name", CONFINED)
 def test_a_public_process_inherits_no_secret_and_shares_no_descriptor_with_another_node(campus, name):
@@ -523,6 +537,7 @@ def test_a_public_process_inherits_no_secret_and_shares_no_descriptor_with_anoth
     assert not list_open(process.pid) & set().union(*map(list_open, pids.values()))
 
 
+@pytest.mark.ci
 def test_the_staffs_console_shows_the_supervisors_warnings_and_events(campus, devices):
     def shows_a_restart():
         before = campus.node("console-2").pid
@@ -537,6 +552,7 @@ def test_the_staffs_console_shows_the_supervisors_warnings_and_events(campus, de
     wait_until(lambda: "cluster keys save" in olga.get("/overview").text, "a warning of the inspector")
 
 
+@pytest.mark.ci
 def test_the_staffs_console_reads_a_large_upload_without_a_temporary_file(campus, devices):
     olga, _ = log_in_with(devices[0], campus.staff_url)
     content = b"name,bank\n" + (b" " * 999 + b"\n") * 2345 + b"no name!,UNI\n"
@@ -545,6 +561,7 @@ def test_the_staffs_console_reads_a_large_upload_without_a_temporary_file(campus
     assert (page.status, "2347" in "".join(page.texts("main")).replace(",", "")) == (400, True)  # its last line
 
 
+@pytest.mark.ci
 def test_the_control_socket_refuses_a_request_without_its_token(campus):
     with socket.socket(socket.AF_UNIX) as connection:
         with short_socket_path(campus.files.control_socket) as address:
@@ -575,6 +592,7 @@ def next_midnight(campus):
     return campus.now().replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=1)
 
 
+@pytest.mark.ci
 def test_the_month_closes_at_the_local_midnight_and_no_earlier(campus):
     def list_closed():
         return [window["closed_by"] for window in campus.report("settlement", "ls")["windows"][1:]]
@@ -587,6 +605,7 @@ def test_the_month_closes_at_the_local_midnight_and_no_earlier(campus):
         assert poll(list_closed, lambda found, closed=closed: len(found) >= len(closed)) == closed
 
 
+@pytest.mark.ci
 def test_the_default_daily_limit_holds_until_the_local_midnight(campus):
     midnight = next_midnight(campus)
     assert campus.pay("m9", "70", "40.01", "40") == ["", "user_limit_exceeded", ""]
@@ -595,6 +614,7 @@ def test_the_default_daily_limit_holds_until_the_local_midnight(campus):
         assert campus.pay("m9", "1") == [reason]
 
 
+@pytest.mark.ci
 def test_the_nightly_backup_is_punctual_and_deletes_the_oldest(campus):
     def list_backups():
         return sorted(path.parent for path in campus.disk.glob("backups/[0-9]*/backup.json"))
@@ -610,6 +630,7 @@ def test_the_nightly_backup_is_punctual_and_deletes_the_oldest(campus):
     assert (oldest.exists(), list_backups()[:-1], len(others) + 1) == (False, others, KEPT_BACKUPS)
 
 
+@pytest.mark.ci
 def test_the_supervisor_ships_to_the_repository(campus):
     campus.set_clock(moment := campus.now() + timedelta(minutes=1))
     wait_until(lambda: read_shipments(campus.files).shipped_s >= moment.timestamp(), "a shipment")
@@ -617,6 +638,7 @@ def test_the_supervisor_ships_to_the_repository(campus):
     assert any((campus.options["--offsite"] / "snapshots").iterdir())
 
 
+@pytest.mark.ci
 def test_the_supervisor_renews_a_certificate_that_expires_soon(campus, monkeypatch):
     [till] = [leaf for leaf in certificates.list_leaves(campus.handle.config) if leaf.name == "till"]
     monkeypatch.setattr(certificates, "LEAF_LIFETIME", timedelta(days=29))
@@ -626,6 +648,7 @@ def test_the_supervisor_renews_a_certificate_that_expires_soon(campus, monkeypat
     wait_until(lambda: till.certificate.read_bytes() != expiring, "the renewal")
 
 
+@pytest.mark.ci
 def test_the_weekly_audit_warns_if_it_cannot_read_a_bank(campus):
     """Only a full audit has this warning. An ordinary backup does without the bank."""
     campus.run("backup", "--full-audit")
@@ -640,6 +663,7 @@ def test_the_weekly_audit_warns_if_it_cannot_read_a_bank(campus):
     campus.run("backup")
 
 
+@pytest.mark.ci
 def test_the_monthly_rehearsal_warns_if_it_fails(campus):
     campus.wait_for_job("backup", campus.now() - timedelta(days=1))
     campus.run("ship", check=False)  # A rehearsal that is due waits until the last backup has been shipped.
@@ -664,6 +688,7 @@ def test_going_back_withdraws_a_limit_that_was_raised_above_the_default(campus):
     assert campus.pay("m7", "80") == ["user_limit_exceeded"]
 
 
+@pytest.mark.ci
 def test_every_process_ends_when_the_supervisor_is_killed(campus):
     processes = [psutil.Process(node.pid) for node in fetch_nodes(campus.files.control_socket)]
     os.kill(fetch_supervisor(campus.files.control_socket)["pid"], signal.SIGKILL)

@@ -34,7 +34,7 @@ from tests.support.sandbox_faults import (
 from tests.support.timing import wait_until
 from tests.support.webhooks import receiving
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.real_processes]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.real_processes]
 
 
 @pytest.fixture(scope="module")
@@ -67,6 +67,7 @@ def connect(sandbox, *, has_certificate=False, **options):
     return httpx.Client(base_url=sandbox["api_url"], verify=context, trust_env=False, timeout=300, **options)
 
 
+@pytest.mark.ci
 def test_the_known_key_is_the_merchants_and_readiness_needs_no_key(sandbox, http):
     assert http.get("/v1/api_keys/current").json()["user"] == "shop"
     with connect(sandbox) as anybody:
@@ -75,6 +76,7 @@ def test_the_known_key_is_the_merchants_and_readiness_needs_no_key(sandbox, http
         assert anybody.get("/v1/balances").status_code == 401
 
 
+@pytest.mark.ci
 def test_one_command_finds_the_errors_of_the_proxy_and_of_the_api(sandbox, http, tmp_path):
     for response in http.get("/v1/balances", headers={"Origin": "https://other"}), http.post("/v1/payments"):
         options = "--http-request", response.headers["Request-Id"], "-o", "json"
@@ -83,12 +85,14 @@ def test_one_command_finds_the_errors_of_the_proxy_and_of_the_api(sandbox, http,
         assert (line["code"], line["claimed_user"]) == (response.json()["code"], "shop")
 
 
+@pytest.mark.ci
 def test_the_test_routes_have_a_valid_openapi_document(http):
     document = http.get("/v1/test/openapi.json").json()
     OpenAPIV31SpecValidator(document).validate()
     assert "/v1/test/ready" in document["paths"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("path", ["/v1/balances", "/v1/test/ready"])
 def test_no_web_page_but_its_own_documentation_can_call_a_sandbox(sandbox, http, path):
     assert http.get(path, headers={"Origin": sandbox["api_url"]}).status_code == 200
@@ -96,6 +100,7 @@ def test_no_web_page_but_its_own_documentation_can_call_a_sandbox(sandbox, http,
     assert http.get(path, headers={"Host": "rebound.example"}).status_code == 421
 
 
+@pytest.mark.ci
 def test_a_request_that_offers_http2_keeps_its_body(http):
     headers = {"Connection": "Upgrade", "Upgrade": "h2c", "Idempotency-Key": "from-java"}
     order = {"payee_account": "shop@HDFC", "amount_minor": "100", "currency": "INR"}
@@ -103,6 +108,7 @@ def test_a_request_that_offers_http2_keeps_its_body(http):
         assert http.post("/v1/payment_requests", json=order, headers=headers).json()["amount_minor"] == "100"
 
 
+@pytest.mark.ci
 def test_a_session_works_only_with_the_client_certificate(sandbox):
     login = {"user": "alice", "password": "alice123"}
     with connect(sandbox, has_certificate=True) as alice, connect(sandbox) as anybody:
@@ -111,6 +117,7 @@ def test_a_session_works_only_with_the_client_certificate(sandbox):
         assert [each.get("/v1/balances", headers=headers).status_code for each in (alice, anybody)] == [200, 401]
 
 
+@pytest.mark.ci
 def test_the_documentation_and_event_streams_pass_through_the_proxy(sandbox, http):
     assert http.get("/docs").status_code == 200
     assert http.get("/openapi.json").json()["servers"] == [{"url": sandbox["api_url"]}]
@@ -118,6 +125,7 @@ def test_the_documentation_and_event_streams_pass_through_the_proxy(sandbox, htt
         assert stream.headers["content-type"].startswith("text/event-stream")
 
 
+@pytest.mark.ci
 def test_a_sandbox_grants_mandates_and_reports_declines(sandbox, tmp_path):
     shop = Client(sandbox["api_url"], sandbox["api_key"], Path(sandbox["ca_file"]).read_text())
     shop.check(scopes=["requests", "refunds", "charge", "webhooks"], return_url="http://shop:3000/done")
@@ -134,6 +142,7 @@ def test_a_sandbox_grants_mandates_and_reports_declines(sandbox, tmp_path):
     assert (declined["payer_account"], declined["reason"]) == ("bob@HDFC", "insufficient_funds")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("command", ["down", "approve http://localhost/pay/x"])
 def test_a_cluster_that_is_no_sandbox_is_left_alone(tmp_path, command):
     files = init_folder(tmp_path)
@@ -171,6 +180,7 @@ def transfer(http, payer, payee):
     return create(http, "payments", payer, **accounts, amount_minor="100", currency="INR")["reason"]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("reason", DECLINES)
 def test_a_decline_applies_to_payments_approvals_and_charges_even_after_a_gift(http, reason):
     predefined = {each["decline"]: each for each in http.get("/v1/test/customers").json()["data"]}[reason]
@@ -188,6 +198,7 @@ def test_a_decline_applies_to_payments_approvals_and_charges_even_after_a_gift(h
     assert charge(http, grant) == reason
 
 
+@pytest.mark.ci
 def test_the_default_payer_is_topped_up_for_approvals_and_charges(http):
     amount = "200000000"
     terms = {"per_charge_minor": amount, "per_period_minor": f"{amount}0", "period": "month"}
@@ -196,6 +207,7 @@ def test_the_default_payer_is_topped_up_for_approvals_and_charges(http):
         assert create(http, "payments", mandate=grant["mandate_id"], amount_minor=amount)["reason"] is None
 
 
+@pytest.mark.ci
 def test_a_request_for_only_a_mandate_is_never_granted_by_a_decline(http):
     path = f"/v1/test/payment_requests/{create(http, 'payment_requests', mandate=MONTHLY)['id']}"
     assert http.post(f"{path}/decline", json={"reason": "insufficient_funds"}).status_code == 400
@@ -206,6 +218,7 @@ def test_a_request_for_only_a_mandate_is_never_granted_by_a_decline(http):
     assert (transfer(http, rich, broke), charge(http, grant)) == (None, "insufficient_funds")
 
 
+@pytest.mark.ci
 def test_a_shop_may_return_to_any_http_address_but_only_to_a_registered_https_origin(http):
     assert "http://shop:3000" in http.get("/v1/api_keys/current").json()["merchant"]["origins"]
     shop = create(http, "test/customers", merchant={"origins": ["http://own-shop"]})
@@ -215,6 +228,7 @@ def test_a_shop_may_return_to_any_http_address_but_only_to_a_registered_https_or
         assert http.post("/v1/payment_requests", json=body, headers=headers).status_code == status
 
 
+@pytest.mark.ci
 def test_an_approval_without_a_key_is_a_new_attempt_after_a_decline(http):
     customer = create(http, "test/customers", balance_minor="0")
     request = create(http, "payment_requests", amount_minor="100", payer=customer["user"])
@@ -224,6 +238,7 @@ def test_an_approval_without_a_key_is_a_new_attempt_after_a_decline(http):
     assert http.post(path).json()["payer_account"] == customer["account"]
 
 
+@pytest.mark.ci
 def test_an_approval_without_a_key_is_replayed_after_a_lost_response(http):
     path = f"/v1/test/payment_requests/{create(http, 'payment_requests', mandate=MONTHLY)['id']}/approve"
     with pytest.raises(httpx.TransportError):
@@ -231,6 +246,7 @@ def test_an_approval_without_a_key_is_replayed_after_a_lost_response(http):
     assert http.post(path, headers={"Test-Fault": "response-lost"}).json()["replayed"]
 
 
+@pytest.mark.ci
 def test_a_fault_that_is_ordered_in_advance_hits_a_decline(http):
     request_id = create(http, "payment_requests", amount_minor="100")["id"]
     path, headers = f"/v1/test/payment_requests/{request_id}/decline", {"Idempotency-Key": request_id}
@@ -240,12 +256,14 @@ def test_a_fault_that_is_ordered_in_advance_hits_a_decline(http):
     assert http.post(path, headers=headers).json()["reason"] == "insufficient_funds"
 
 
+@pytest.mark.ci
 def test_the_guide_names_the_accounts_of_the_predefined_customers(http):
     guide = (Path(__file__).parents[2] / "docs/how-to/testing.md").read_text()
     for customer in http.get("/v1/test/customers").json()["data"]:
         assert not customer["decline"] or f"| `{customer['decline']}` | `{customer['account']}` |" in guide
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_has_its_documented_result_and_spares_a_bystander(sandbox, http, fault, tmp_path):
     payer = Payer(http)
@@ -253,6 +271,7 @@ def test_a_fault_has_its_documented_result_and_spares_a_bystander(sandbox, http,
         check_fault(payer, fault, tmp_path)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("field", ["idempotency_key", "user"])
 @pytest.mark.parametrize("fault", ["response-lost", "gateway-crashes-after-decision"])
 def test_a_fault_that_is_ordered_in_advance_hits_a_grpc_client(sandbox, http, fault, field):
@@ -267,6 +286,7 @@ def test_a_fault_that_is_ordered_in_advance_hits_a_grpc_client(sandbox, http, fa
     assert payer.spent() == 1
 
 
+@pytest.mark.ci
 def test_a_fault_that_is_ordered_in_advance_hits_an_http_request(http):
     key = str(uuid4())
     order = http.post("/v1/test/faults", json={"fault": "response-lost", "idempotency_key": key}).json()
@@ -277,6 +297,7 @@ def test_a_fault_that_is_ordered_in_advance_hits_an_http_request(http):
     assert http.delete(f"/v1/test/faults/{order['id']}").is_success
 
 
+@pytest.mark.ci
 def test_a_fault_that_is_ordered_for_a_user_hits_only_that_users_next_transaction(http):
     payer, other = Payer(http), Payer(http)
     order = {"fault": "response-lost", "user": payer.account.partition("@")[0]}
@@ -291,6 +312,7 @@ def test_a_fault_that_is_ordered_for_a_user_hits_only_that_users_next_transactio
     assert (http.delete(f"/v1/test/faults/{order_id}").status_code, payer.spent()) == (204, 2)
 
 
+@pytest.mark.ci
 def test_a_fault_hits_a_payment_in_a_session(sandbox):
     body = {"payer_account": "alice@SBI", "payee_account": "bob@HDFC", "amount_minor": "1", "currency": "INR"}
     with connect(sandbox, has_certificate=True) as alice:
@@ -310,6 +332,7 @@ def test_a_fault_runs_to_its_end_if_the_client_leaves(sandbox, http):
     assert payer.spent() == 1
 
 
+@pytest.mark.ci
 def test_a_webhook_fault_hits_every_event_of_an_approval_at_every_endpoint(http, tmp_path):
     key = str(uuid4())
     http.post("/v1/payment_requests", json={"amount_minor": "1"}, headers={"Idempotency-Key": key})
@@ -324,6 +347,7 @@ def test_a_webhook_fault_hits_every_event_of_an_approval_at_every_endpoint(http,
         http.delete(f"/v1/webhook_endpoints/{endpoint['id']}")
 
 
+@pytest.mark.ci
 def test_a_fault_that_does_not_fire_is_reported(sandbox, http):
     payer = Payer(http)
     cases = ("bank-crashes-after-vote", "9999", 402), ("response-lost", "x", 400), ("webhook-delayed", "1", 201)
@@ -340,6 +364,7 @@ def test_a_fault_that_does_not_fire_is_reported(sandbox, http):
     assert payer.pay("unused").status_code == 201
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("path", "names"),
     [
@@ -356,6 +381,7 @@ def test_a_bad_fault_header_is_refused_with_the_valid_names(http, path, names):
     assert all(name in refused.json()["detail"] for name in FAULTS)
 
 
+@pytest.mark.ci
 def test_a_payment_file_with_a_fault_header_is_told_to_order_the_fault_in_advance(http):
     refused = http.post("/v1/payment_files", content=b"<Document/>", headers={"Test-Fault": "response-lost"})
     assert refused.status_code == 400
@@ -365,6 +391,7 @@ def test_a_payment_file_with_a_fault_header_is_told_to_order_the_fault_in_advanc
 # The remaining tests advance the time that all tests in this file share.
 
 
+@pytest.mark.ci
 def test_time_never_moves_back_or_beyond_its_bound(http):
     for body in (
         {},
@@ -375,6 +402,7 @@ def test_time_never_moves_back_or_beyond_its_bound(http):
         assert http.post("/v1/test/clock/advance", json=body).status_code == 400, body
 
 
+@pytest.mark.ci
 def test_an_advance_returns_when_everything_that_fell_due_has_happened(sandbox, http):
     customer = create(http, "test/customers")
     grant = approve_new(http, customer, mandate=MONTHLY)
@@ -393,6 +421,7 @@ def test_an_advance_returns_when_everything_that_fell_due_has_happened(sandbox, 
     assert charge(http, grant) is None
 
 
+@pytest.mark.ci
 def test_ten_years_later_a_pending_webhook_is_verified_and_the_cluster_is_sound(sandbox, http, tmp_path):
     def run(*command):
         done = call(tmp_path, *command, CLUSTER_FILE=sandbox["cluster_file"])

@@ -8,7 +8,7 @@ from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 from tests.support.tools import require_programs
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 RECOVER = "recover", "--yes"
 

@@ -231,7 +231,6 @@ def test_it_takes_two_operators_to_close_a_window_and_to_settle_it(cluster, open
     expect(olga.locator(".notice")).to_contain_text("The change has taken effect")
 
 
-@pytest.mark.ci
 def test_the_proposer_sees_only_the_link_and_the_approver_only_the_code(cluster, open_page):
     dave = open_page(cluster, "dave", "/users/bob?verb=invite")
     dave.locator("[type=password]").fill("dave123")
@@ -289,7 +288,6 @@ def test_a_failover_between_the_acceptance_and_its_answer_deposits_once_and_keep
     cluster.run("audit")
 
 
-@pytest.mark.ci
 def test_doctor_notices_when_one_operator_has_disabled_the_other(cluster, open_page):
     dave = open_page(cluster, "dave", "/users/olga?verb=disable")
     confirm(dave, "left the company")

@@ -16,7 +16,7 @@ from tests.support.running_cluster import call
 from tests.support.smtp import SmtpServer, link_in
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]
 
 INIT = "init", "--name=Campus Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports"
 ANNA, JONAS, MISTYPED = "anna@campus.example", "jonas@campus.example", "jonas@campsu.example"

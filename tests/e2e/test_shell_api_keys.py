@@ -14,7 +14,7 @@ from tests.support.failpoints import held_at
 from tests.support.running_cluster import DEADLINE_S, RunningCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PAID, QUEUED = OutboxState.COMMITTED, OutboxState.NEVER_SENT
 

@@ -279,7 +279,6 @@ def test_a_declined_charge_is_tried_again_under_a_new_key(shop, alice, spent):
     assert (outcomes, spent()) == (["declined (insufficient funds)", "committed"], CLUB_MINOR)
 
 
-@pytest.mark.ci
 def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
     paid, link = shop.order()
     approve(alice, link)
@@ -297,7 +296,6 @@ def test_an_error_is_not_a_decline(cluster, shop, alice, spent):
     assert ("/pay/" in shop.call("GET", order).text, spent()) == (True, 0)
 
 
-@pytest.mark.ci
 def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, shop):
     with shop.killed(), logged_in(cluster, "shop") as merchant:
         key = merchant.create_api_key("another", "webhooks", password="shop123")
@@ -309,7 +307,6 @@ def test_restarts_leave_one_key_with_the_least_scopes_and_one_endpoint(cluster, 
     assert [(each["url"], each["enabled"]) for each in endpoints] == [(f"{shop.url}/webhooks", True)]
 
 
-@pytest.mark.ci
 def test_the_shop_starts_with_an_api_key_in_place_of_the_password(cluster, shop, alice):
     with logged_in(cluster, "shop") as merchant:
         new = merchant.create_api_key("own", ["requests", "refunds", "charge", "webhooks"], password="shop123")

@@ -25,7 +25,7 @@ from tests.support.credentials import Authority
 from tests.support.nginx import adapt_site, running_nginx
 from tests.support.running_cluster import call
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 INIT = "init", "--name=Pay", "--currency=EUR", "--time-zone=UTC", "--bank=UNI", "--free-ports", "--offsite=none"
 IBAN = "--iban=DE89370400440532013000", "--account-holder=Union"

@@ -16,7 +16,7 @@ from tests.support.browser import assert_accessible, button, unfold_logins
 from tests.support.replicated import ReplicatedCluster
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 PHONE = {"viewport": {"width": 390, "height": 700}, "locale": "de-DE"}
 NEW_PASSWORD = "plover-quince-Xylem"
@@ -67,6 +67,7 @@ def assert_received(stall, member, amount):
     expect(newest).to_be_in_viewport(ratio=1)
 
 
+@pytest.mark.ci
 def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(cluster, open_page, stall):
     check_step(stall, "01-stall-waiting")
     stall.get_by_role("link", name="Code drucken").click()
@@ -95,6 +96,7 @@ def test_a_member_scans_the_printed_code_and_the_stall_sees_the_same_reference(c
     assert_accessible(stall)
 
 
+@pytest.mark.ci
 def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amount(cluster, open_page):
     link = f"{cluster.console_url}/to/bob@HDFC"
     assert_shows_code(open_page(cluster, "bob", "/account/receive", **PHONE), link)
@@ -114,6 +116,7 @@ def test_a_members_code_opens_from_another_site_without_a_second_login_or_an_amo
     expect(cashier.locator("[data-state=login_first]")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_a_link_from_another_site_opens_a_members_screens_but_none_for_staff(cluster, open_page):
     def follow(page, path):
         page.goto(f"data:text/html,<a href='{cluster.console_url}{path}'>link</a>")
@@ -133,6 +136,7 @@ def test_a_link_from_another_site_opens_a_members_screens_but_none_for_staff(clu
         expect(page.locator("[name=password]")).to_be_visible()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("user", "path"), [("alice", "/account/statement"), ("alice", "/to/shop@HDFC"), ("dave", "/users")]
 )
@@ -145,6 +149,7 @@ def test_a_page_that_the_back_button_restores_after_a_logout_asks_for_a_login(cl
     expect(page.locator("[type=password]")).to_be_attached()
 
 
+@pytest.mark.ci
 def test_a_wallet_at_200_percent_zoom_shows_the_name_and_the_balance_without_scrolling(cluster, open_page):
     member = open_page(cluster, "alice", **PHONE)
     check_step(member, "00-member-wallet")
@@ -153,12 +158,14 @@ def test_a_wallet_at_200_percent_zoom_shows_the_name_and_the_balance_without_scr
         expect(member.locator(selector).first).to_be_in_viewport(ratio=1)
 
 
+@pytest.mark.ci
 def test_staff_can_neither_pay_nor_receive(cluster, open_page):
     operator = open_page(cluster, "dave")
     for path in ("/send", "/account/receive", "/account/receive/poster"):
         assert operator.goto(path).status == 403, path
 
 
+@pytest.mark.ci
 def test_a_mistyped_payee_can_be_corrected_from_the_approval_page(cluster, open_page):
     member = open_page(cluster, "alice", "/send", **PHONE)
     member.locator("[name=payee]").fill("sohp@HDFC")
@@ -263,6 +270,7 @@ def test_two_tills_and_the_poster_take_equal_payments_and_each_till_knows_its_ow
     check_step(stall, "sale-9-history")
 
 
+@pytest.mark.ci
 def test_the_owner_sells_on_the_same_screen_even_without_scripts(cluster, open_page):
     stall = open_page(cluster, "shop", "/account/receive", java_script_enabled=False, **PHONE)
     with cluster.client("shop") as shop, cluster.client("alice") as alice:
@@ -340,6 +348,7 @@ def test_a_sale_shows_its_partial_refund_and_its_till_and_is_no_payment_link(clu
     assert "Eva" not in open_page(cluster, "alice", f"/payments/{paid}").inner_text("main")
 
 
+@pytest.mark.ci
 def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall):
     stall.goto("/account/requests")
     stall.locator("[name=amount]").fill("7")
@@ -351,6 +360,7 @@ def test_the_requests_screen_notices_that_a_new_request_was_paid(cluster, stall)
     check_step(stall, "12-stall-requests")
 
 
+@pytest.mark.ci
 def test_a_helpers_phone_is_a_till_across_restarts_until_the_owner_unpairs_it(cluster, open_page, stall):
     phone = pair_till(cluster, open_page, stall, "Mias Handy")
 
@@ -418,6 +428,7 @@ def test_the_screen_warns_while_the_gateway_hangs_and_continues_after_the_failov
     expect(stall.locator("#connection")).to_be_empty()
 
 
+@pytest.mark.ci
 def test_an_owner_is_told_before_and_after_that_a_new_password_stops_her_tills(cluster, open_page, stall):
     """It changes the stall's password, so it is the last test."""
     pair_till(cluster, open_page, stall, "Ole")

@@ -36,7 +36,6 @@ def charge(cluster, mandate_id):
         return shop.charge(mandate_id, "1", "INR").reason
 
 
-@pytest.mark.ci
 def test_a_password_change_lists_the_mandates_and_an_operator_revokes_and_resets(cluster, open_page):
     first, second, third, fourth = (grant(cluster, "bob") for _ in range(4))
     page = open_page(cluster, "bob", "/security")

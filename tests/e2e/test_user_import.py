@@ -8,7 +8,7 @@ from tests.support.pages import activate
 from tests.support.running_cluster import RunningCluster, begin, call
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 COUNT = 300
 PASSWORD = "plover-quince-Xylem"

@@ -51,7 +51,6 @@ def log_in(cluster):
         return client.post(f"{cluster.api_url}/v1/sessions", json={"user": "alice", "password": "alice123"})
 
 
-@pytest.mark.ci
 def test_a_taken_port_only_needs_attention(cluster):
     done = cluster.first_up
     assert done.returncode == NEEDS_ATTENTION, done.stdout + done.stderr
@@ -60,7 +59,6 @@ def test_a_taken_port_only_needs_attention(cluster):
     assert "Paid" in cluster.first_payment
 
 
-@pytest.mark.ci
 def test_up_prints_urls_that_answer(cluster):
     printed = cluster.run("up").stderr
     with connect(cluster) as client:
@@ -71,7 +69,6 @@ def test_up_prints_urls_that_answer(cluster):
     assert {line["node"] for line in logged} == {"api", "console"}
 
 
-@pytest.mark.ci
 def test_the_console_accepts_a_login_from_its_public_url(cluster):
     with connect(cluster) as client:
         form = {"user": "alice", "password": "alice123"}
@@ -79,13 +76,11 @@ def test_the_console_accepts_a_login_from_its_public_url(cluster):
     assert response.status_code == 303
 
 
-@pytest.mark.ci
 def test_only_the_supervisor_gets_the_details_of_the_status(cluster):
     with connect(cluster) as client:
         assert client.get(f"{cluster.console_url}/readyz?instance=guess").json() == {"is_ready": True}
 
 
-@pytest.mark.ci
 def test_a_failed_reload_is_a_warning(cluster):
     path = cluster.folder / "certs/api/api.crt"
     content = path.read_bytes()
@@ -97,7 +92,6 @@ def test_a_failed_reload_is_a_warning(cluster):
     wait_until(lambda: not cluster.nodes()["api"].warnings, "the warning is gone")
 
 
-@pytest.mark.ci
 def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):
     cluster.run("certs", "revoke", "api")
     assert log_in(cluster).status_code == 403
@@ -109,7 +103,6 @@ def test_a_revoked_api_cannot_forward_until_it_has_a_new_certificate(cluster):
     assert log_in(cluster).status_code == 201
 
 
-@pytest.mark.ci
 def test_both_follow_a_rotation_of_the_authority_without_a_restart(cluster):
     before = cluster.nodes()
     cluster.run("certs", "rotate", "--ca")

@@ -23,7 +23,7 @@ from tests.support.running_cluster import call
 from tests.support.safeguards import decline_safeguards
 from tests.support.timing import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
 
 BALANCER = "api.example.org"

@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.books.incidents import Incidents
 from tests.simulation.books.play import Play
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci]
+pytestmark = pytest.mark.slow
 
 RUNS_MIN, RUNS_MAX, DAYS = 4, 20, 12
 RARE_EVENTS = {
@@ -62,6 +62,12 @@ def test_the_reconciliation_equals_the_models_and_each_transfer_is_credited_once
     play_until_seen(Play, RARE_EVENTS, tmp_path_factory)
 
 
+@pytest.mark.ci
+def test_the_reconciliation_equals_the_models_in_a_few_histories(tmp_path_factory):
+    play_until_seen(Play, set(), tmp_path_factory, runs_min=3)
+
+
+@pytest.mark.ci
 @pytest.mark.parametrize("event", CHAINS)
 def test_the_reconciliation_equals_the_models_through_a_chain_of_steps(event, tmp_path_factory):
     class Focused(Play):
@@ -71,9 +77,11 @@ def test_the_reconciliation_equals_the_models_through_a_chain_of_steps(event, tm
     play_until_seen(Focused, {event}, tmp_path_factory, runs_min=1, days=6)
 
 
+@pytest.mark.ci
 def test_the_books_are_the_same_on_postgresql(tmp_path, postgres):
     Play.play(1, 4, tmp_path, postgres)
 
 
+@pytest.mark.ci
 def test_nobody_gets_money_twice_and_everybody_gets_hers(tmp_path_factory):
     play_until_seen(Incidents, RARE_INCIDENTS, tmp_path_factory)

@@ -8,7 +8,7 @@ import pytest
 from nodes.common.platform import landlock_version
 from nodes.common.process import EXIT_CONFIG
 
-pytestmark = pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not landlock_version(), reason="the kernel has no Landlock")]
 
 
 def run_confined(cluster, before="", after=""):

@@ -14,6 +14,8 @@ from nodes.common.platform import IS_LINUX
 from nodes.http_server import connections, server
 from tests.support.timing import until
 
+pytestmark = pytest.mark.slow
+
 
 def request(path, body=b"", length=None):
     method = "POST" if body else "GET"

@@ -129,6 +129,7 @@ def count_peak_objects(recover, history, copy):
 
 
 @pytest.mark.parametrize("recover", [recover_bank, recover_from_log, recover_from_banks, go_back])
+@pytest.mark.exhaustive
 def test_a_recovery_keeps_nothing_for_each_decision(histories, tmp_path, recover):
     short, long = histories
     _, in_short, in_long = (  # The first run fills the caches of the program.

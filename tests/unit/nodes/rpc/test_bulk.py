@@ -30,6 +30,8 @@ from orchestrator.admin.registry.users import confirm
 from orchestrator.config.ports import reserve_port
 from tests.support.stub_gateway import BEARER, CODE, StubGateway, fails
 
+pytestmark = pytest.mark.slow
+
 PREVIEW = "/interbank.v1.BankStatementService/PreviewStatement"
 ENTRIES = [pb.BankStatementEntry(amount_minor=number, text="x" * 1000) for number in range(17_000)]
 LARGE = pb.PreviewStatementRequest(statement=pb.BankStatement(entries=ENTRIES))

@@ -146,6 +146,7 @@ def list_alterations(path):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("node", RECORDS)
+@pytest.mark.exhaustive
 def test_a_full_audit_reports_every_alteration_that_a_backup_from_scratch_reports(folder, run_banks, node):
     def is_reported(**options):
         try:

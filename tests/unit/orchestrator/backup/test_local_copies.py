@@ -30,6 +30,7 @@ def test_a_plain_backup_keeps_five_without_a_repository(folder, segmented):
     assert len(json.loads(done.stdout)["deleted_backups"]) == 1
 
 
+@pytest.mark.exhaustive
 def test_two_backups_stay_and_the_repository_still_goes_back_ten_days(folder, segmented, tmp_path):
     keys = configure(folder)
     for day in range(1, 17):

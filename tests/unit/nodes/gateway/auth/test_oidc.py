@@ -33,6 +33,8 @@ from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rs
 from tests.support.gateway.administered import BANKS, entry, hash_cheaply
 from tests.support.gateway.enrolling import USERS
 
+pytestmark = pytest.mark.slow
+
 DISCOVERY = "/.well-known/openid-configuration"
 CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 

@@ -142,6 +142,7 @@ def test_a_server_must_require_a_certificate(folder, mode, outcome):
 
 
 @pytest.mark.cluster
+@pytest.mark.exhaustive
 def test_the_cluster_finds_a_mistake_that_only_a_nodes_transfers_show(folder):
     with serving(ledger := BooksReleasesTwice(), folder) as (_, url):
         [result] = run(ledger.target(endpoint=Endpoint(url, *map(str, files_of(folder, "node")))), "cluster")

@@ -20,6 +20,8 @@ from tests.support.gateway.fixtures import store as store
 from tests.support.smtp import HANG_UP, PASSWORD, SmtpServer, link_in
 from tests.support.timing import until
 
+pytestmark = pytest.mark.slow
+
 URL, ANNA = "https://pay.example", "anna@uni.example"
 DAY_S = 86_400
 ONLY_REJECTED = ListUsersRequest(only_rejected=True)
