@@ -32,8 +32,10 @@ from interbank.text_files import EncodingError, open_text
 
 FILE_BYTES_MAX = 128 * 2**20
 FILE_PAYMENTS_MAX = 200_000
-FILE_HASHES_MAX, FILE_IDS_MAX = 100_000, 100
-"""The most ``payment_hashes`` and ``end_to_end_ids`` in one ``RegisterFileRequest``."""
+FILE_HASHES_MAX, FILE_ROWS_MAX, FILE_IDS_MAX = 100_000, 20_000, 1000
+"""The most ``payment_hashes``, ``rows`` and ``end_to_end_ids`` in one ``RegisterFileRequest``."""
+FILE_LEASE_S = 15
+"""How long after a file's latest registration the gateway keeps other files from paying its rows."""
 START_BYTES = FILE_BYTES_MAX // 4
 """How much of a larger file to pass to `refuse_long_list`."""
 
@@ -177,9 +179,9 @@ class InvalidFile(InvalidArgument):
 
 
 class DuplicateFile(InvalidFile):
-    """A payment file repeats another file, or individual payments, from the last three days.
+    """Rows of a payment file repeat payments that the user has already made.
 
-    The first of the ``mistakes`` describes the repetition, and any others are the lines that were already paid. If
+    The first of the ``mistakes`` describes the repetition, and the others are the first lines that were paid. If
     you really intend to make the payments again, call `Client.pay_file` with ``force=True``.
     """
 
@@ -200,11 +202,28 @@ def _id_prefix(user: str, name: str) -> str:
     return str(UUID(bytes=bytes(digest)))[:-8]
 
 
+def is_end_to_end_id(text: str) -> bool:
+    """Return whether a text identifies a payment, unlike the placeholder of ISO 20022."""
+    return text.replace(" ", "").upper() not in ("", "NOTPROVIDED")
+
+
 def hash_payment(payee_account: str, amount_minor: int, end_to_end_id: str) -> int:
     """Return a payment's item of ``RegisterFileRequest.payment_hashes``, which is 0 without an end-to-end ID."""
-    if end_to_end_id.replace(" ", "").upper() in ("", "NOTPROVIDED"):  # the placeholder of ISO 20022
-        return 0
-    return int.from_bytes(sha256(f"{payee_account}\0{amount_minor}\0{end_to_end_id}".encode()).digest()[:8])
+    return _hash(f"{payee_account}\0{amount_minor}\0{end_to_end_id}") if is_end_to_end_id(end_to_end_id) else 0
+
+
+def hash_transfer(payee_account: str, amount_minor: int) -> int:
+    """Return a payment's ``FileRow.transfer_hash``."""
+    return _hash(f"{payee_account}\0{amount_minor}")
+
+
+def hash_memo(memo: str, creditor_reference: str) -> int:
+    """Return a payment's ``FileRow.memo_hash``."""
+    return _hash("".join((memo or creditor_reference).casefold().split()))
+
+
+def _hash(text: str) -> int:
+    return int.from_bytes(sha256(text.encode()).digest()[:8])
 
 
 def read_payment_file(

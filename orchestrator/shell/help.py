@@ -60,7 +60,7 @@ pay-file FILE [id KEY] [OPTIONS]
                        report is written next to the file.
       --encoding NAME  Read a CSV file that is not in UTF-8, for example
                        with --encoding windows-1252.
-      --force          Pay even if the file repeats an earlier file.""",
+      --force          Pay even the rows that repeat earlier payments.""",
     "outbox": """\
 outbox ls
     List the recent and queued payments that you made on this machine.

@@ -765,9 +765,9 @@ def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, 
     assert "not passed on to the payees: Cdtr." in pay_files(cluster, "twice.xml")[1]
     for response in post_file(alice, export("second")), post_file(alice, csv_file("alice@SBI", payments), "csv"):
         assert problem(response)[:3] == (422, "duplicate_file", "no")
-        assert "'first'" in response.json()["detail"]
+        assert [mistake["line"] for mistake in response.json()["mistakes"]] == [1, 2, 3]
     results, _ = pay_files(cluster, "twice.xml", "twice.xml --force --report forced.xml", expect=1)
-    assert re.search("'first'.*--force", results[0]["error"])
+    assert "--force" in results[0]["error"]
     assert "<GrpSts>ACSC" in (cluster.folder / "twice.report.xml").read_text()
     assert post_file(alice, export("third"), query="?force=true").json()["ignored"] == ["Cdtr"]
     assert balance(bob, "HDFC") == before + 30

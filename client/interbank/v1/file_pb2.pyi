@@ -161,6 +161,7 @@ class RegisterFileRequest(_message.Message):
     FIRST_POSITION_FIELD_NUMBER: _builtins.int
     END_TO_END_IDS_FIELD_NUMBER: _builtins.int
     RESUME_AT_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that identifies the file: the `MsgId` of a pain.001 file, or the idempotency key that the user chose
     for a CSV file. It must be 1 to 140 characters on one line. The name is scoped to the calling user and never
@@ -171,41 +172,43 @@ class RegisterFileRequest(_message.Message):
     dry_run: _builtins.bool
     """If true, the gateway performs the checks and responds as usual, but does not record the file."""
     payments_sha256: _builtins.bytes
-    """A SHA-256 hash of the file's payments that does not depend on their order, IDs or formatting. Optional.
-    Without it, the gateway detects only duplicates that have exactly the same bytes.
+    """For a request without `rows`, a SHA-256 hash of the file's payments that does not depend on their order, IDs
+    or formatting. Optional.
     """
     dates_sha256: _builtins.bytes
     """A SHA-256 hash like `payments_sha256` that also covers the payments' execution dates. Leave it empty if the
     file has no dates. The file then counts as a duplicate of any file with the same payments, whatever its dates.
     """
     count: _builtins.int
-    """The number of payments in the file. Optional. It lets the gateway check whether every payment of an earlier
-    duplicate was declined, in which case the new file is accepted.
-    """
+    """The number of payments in the file. It is required with `rows`."""
     force: _builtins.bool
-    """If true, the file is registered even if it duplicates a recent file with another name."""
+    """If true, the rows are not compared with other payments, in this call or in a later call for the same file."""
     first_position: _builtins.int
     """The position in the file of the first payment in `payment_hashes`, counted from 0."""
     resume_at: _builtins.int
     """The `resume_at` of the previous response, or 0 in the first call."""
     @_builtins.property
     def payment_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """A hash of each payment, in the order of the file. Optional. The gateway refuses the file if one of these
-        payments has no outcome yet, and equals a payment that the user has made in the last 72 hours. If the file is
-        already registered, only the payments that the user has made since its registration count.
+        """A hash of each payment, in the order of the file. Optional.
 
         The hash is the first 8 bytes, in big-endian order, of the SHA-256 hash of the payee's account as `user@BANK`,
         the amount in minor units as a decimal number, and the end-to-end ID, separated by zero bytes. It is 0 if the
         end-to-end ID is empty or `NOTPROVIDED`.
 
-        A request may contain up to 100,000 hashes. Send a larger file in parts, with `dry_run` for all but the last.
+        A request may contain up to 100,000 hashes.
         """
 
     @_builtins.property
     def end_to_end_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """All end-to-end IDs in `payment_hashes`, if there are at most 100 different ones. Optional. The gateway then
-        looks them up in an index, instead of reading each of the user's payments of the last 72 hours. It does not if
-        many of them are numbers. A number also matches an earlier ID with leading zeros or a final `.0`.
+        """All end-to-end IDs in `payment_hashes`, if there are at most 1,000 different ones. Optional. The gateway then
+        looks them up in an index, instead of reading all of the user's payments. It does not if many of them are
+        numbers. A number also matches an earlier ID with leading zeros or a final `.0`.
+        """
+
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileRow]:
+        """One item for each of the `payment_hashes`, up to 20,000. Send a larger file in parts, of which the last one
+        records the file. Without `rows`, the gateway finds only the recent payments that have a row's end-to-end ID.
         """
 
     def _unary_response(self) -> RegisterFileResponse: ...
@@ -223,14 +226,45 @@ class RegisterFileRequest(_message.Message):
         first_position: _builtins.int = ...,
         end_to_end_ids: _abc.Iterable[_builtins.str] | None = ...,
         resume_at: _builtins.int = ...,
+        rows: _abc.Iterable[Global___FileRow] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "sha256", b"sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "rows", b"rows", "sha256", b"sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RegisterFileRequest: _TypeAlias = RegisterFileRequest  # noqa: Y015
+
+@_typing.final
+class FileRow(_message.Message):
+    """What the gateway compares of one row of a payment file. Each hash is computed like those in `payment_hashes`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TRANSFER_HASH_FIELD_NUMBER: _builtins.int
+    MEMO_HASH_FIELD_NUMBER: _builtins.int
+    EXECUTION_DATE_FIELD_NUMBER: _builtins.int
+    transfer_hash: _builtins.int
+    """The hash of the payee's account and the amount."""
+    memo_hash: _builtins.int
+    """The hash of the memo, or of the creditor reference if there is no memo, case-folded and without whitespace."""
+    execution_date: _builtins.str
+    """The requested execution date, such as `2027-01-29`, if the file has one."""
+    def __init__(
+        self,
+        *,
+        transfer_hash: _builtins.int = ...,
+        memo_hash: _builtins.int = ...,
+        execution_date: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["execution_date", b"execution_date", "memo_hash", b"memo_hash", "transfer_hash", b"transfer_hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FileRow: _TypeAlias = FileRow  # noqa: Y015
 
 @_typing.final
 class RegisterFileResponse(_message.Message):

@@ -48,16 +48,26 @@ class FileServiceStub:
     does not fail the call, and is reported in its own result.
     """
     RegisterFile: _grpc.UnaryUnaryMultiCallable[_file_pb2.RegisterFileRequest, _file_pb2.RegisterFileResponse]
-    """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
-    file.
+    """Durably records a file's hash under the file's name, and compares the file's rows with the user's payments.
 
-    The call fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+    A row without an outcome *repeats* a payment that has the same payee and amount in each of these cases. A
+    payment is *recent* if it was made at most five days before the file was first registered, or later.
+
+    - The payment is recent, and either has the row's end-to-end ID, or one of the two has none.
+    - The payment is recent, has the row's memo, and was made on or after the row's `execution_date`.
+    - The payment has the row's end-to-end ID and its memo.
+
+    For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
+    repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
+
+    The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
+    rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
     distinguishes:
 
     - `sha256`: the user has already registered different content under this name.
-    - `force`: the user registered the same payments or the same bytes under another name within the last 72
-      hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
-      violations identify those payments by their positions in the file, as in `payments[0]`.
+    - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
+      `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
+      also refused if a file from the last five days had the same bytes, or the same payments and dates.
     """
     FindOutcomes: _grpc.UnaryUnaryMultiCallable[_file_pb2.FindOutcomesRequest, _file_pb2.FindOutcomesResponse]
     """Returns the recorded outcomes of payments that the caller sent earlier, without starting any payment. Use it
@@ -81,16 +91,26 @@ class FileServiceAsyncStub(FileServiceStub):
     does not fail the call, and is reported in its own result.
     """
     RegisterFile: _aio.UnaryUnaryMultiCallable[_file_pb2.RegisterFileRequest, _file_pb2.RegisterFileResponse]  # type: ignore[assignment]
-    """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
-    file.
+    """Durably records a file's hash under the file's name, and compares the file's rows with the user's payments.
 
-    The call fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+    A row without an outcome *repeats* a payment that has the same payee and amount in each of these cases. A
+    payment is *recent* if it was made at most five days before the file was first registered, or later.
+
+    - The payment is recent, and either has the row's end-to-end ID, or one of the two has none.
+    - The payment is recent, has the row's memo, and was made on or after the row's `execution_date`.
+    - The payment has the row's end-to-end ID and its memo.
+
+    For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
+    repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
+
+    The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
+    rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
     distinguishes:
 
     - `sha256`: the user has already registered different content under this name.
-    - `force`: the user registered the same payments or the same bytes under another name within the last 72
-      hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
-      violations identify those payments by their positions in the file, as in `payments[0]`.
+    - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
+      `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
+      also refused if a file from the last five days had the same bytes, or the same payments and dates.
     """
     FindOutcomes: _aio.UnaryUnaryMultiCallable[_file_pb2.FindOutcomesRequest, _file_pb2.FindOutcomesResponse]  # type: ignore[assignment]
     """Returns the recorded outcomes of payments that the caller sent earlier, without starting any payment. Use it
@@ -123,16 +143,26 @@ class FileServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _file_pb2.RegisterFileRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_file_pb2.RegisterFileResponse, _abc.Awaitable[_file_pb2.RegisterFileResponse]]:
-        """Durably records a file's hash under the file's name, so that the gateway can detect a changed or duplicate
-        file.
+        """Durably records a file's hash under the file's name, and compares the file's rows with the user's payments.
 
-        The call fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+        A row without an outcome *repeats* a payment that has the same payee and amount in each of these cases. A
+        payment is *recent* if it was made at most five days before the file was first registered, or later.
+
+        - The payment is recent, and either has the row's end-to-end ID, or one of the two has none.
+        - The payment is recent, has the row's memo, and was made on or after the row's `execution_date`.
+        - The payment has the row's end-to-end ID and its memo.
+
+        For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
+        repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
+
+        The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
+        rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
         distinguishes:
 
         - `sha256`: the user has already registered different content under this name.
-        - `force`: the user registered the same payments or the same bytes under another name within the last 72
-          hours, or has already made some of the payments in `payment_hashes`. In the latter case, up to 19 further
-          violations identify those payments by their positions in the file, as in `payments[0]`.
+        - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
+          `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
+          also refused if a file from the last five days had the same bytes, or the same payments and dates.
         """
 
     @_abc_1.abstractmethod

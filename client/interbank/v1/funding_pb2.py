@@ -26,7 +26,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/funding.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"p\n\x0c\x46undingBatch\x12+\n\x04kind\x18\x01 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12\x0b\n\x03key\x18\x02 \x01(\t\x12&\n\x04rows\x18\x03 \x03(\x0b\x32\x18.interbank.v1.FundingRow\"~\n\nFundingRow\x12\x0c\n\x04line\x18\x01 \x01(\r\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\x03\x12\x14\n\x06reason\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x06row_id\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0f\n\x07is_cash\x18\x06 \x01(\x08\"\xf6\x01\n\rFundingResult\x12%\n\x03row\x18\x01 \x01(\x0b\x32\x18.interbank.v1.FundingRow\x12&\n\x07outcome\x18\x02 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x06reason\x18\x03 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x16\n\x0etransaction_id\x18\x04 \x01(\t\x12\x12\n\x04name\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12.\n\nerror_code\x18\x07 \x01(\x0e\x32\x1a.interbank.v1.FundingError\"@\n\x13PreviewBatchRequest\x12)\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.FundingBatch\"V\n\x14PreviewBatchResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.FundingResult\x12\x10\n\x08warnings\x18\x02 \x03(\t\"E\n\x18PreviewLargeBatchRequest\x12)\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.FundingBatch\"[\n\x19PreviewLargeBatchResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.FundingResult\x12\x10\n\x08warnings\x18\x02 \x03(\t\"k\n\x0fRunBatchRequest\x12)\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.FundingBatch\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x1e\n\x16whole_balance_accounts\x18\x03 \x03(\t\"@\n\x10RunBatchResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.FundingResult*\x96\x01\n\x0c\x46undingError\x12\x1d\n\x19\x46UNDING_ERROR_UNSPECIFIED\x10\x00\x12!\n\x1d\x46UNDING_ERROR_UNKNOWN_ACCOUNT\x10\x01\x12\"\n\x1e\x46UNDING_ERROR_INACTIVE_ACCOUNT\x10\x02\x12 \n\x1c\x46UNDING_ERROR_CHANGED_AMOUNT\x10\x03\x32\xc8\x02\n\x0e\x46undingService\x12g\n\x0cPreviewBatch\x12!.interbank.v1.PreviewBatchRequest\x1a\".interbank.v1.PreviewBatchResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12q\n\x11PreviewLargeBatch\x12&.interbank.v1.PreviewLargeBatchRequest\x1a\'.interbank.v1.PreviewLargeBatchResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02(\x01\x30\x01\x12Z\n\x08RunBatch\x12\x1d.interbank.v1.RunBatchRequest\x1a\x1e.interbank.v1.RunBatchResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1ainterbank/v1/funding.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"\x86\x01\n\x0c\x46undingBatch\x12+\n\x04kind\x18\x01 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12\x0b\n\x03key\x18\x02 \x01(\t\x12&\n\x04rows\x18\x03 \x03(\x0b\x32\x18.interbank.v1.FundingRow\x12\x14\n\x0crows_are_new\x18\x04 \x01(\x08\"~\n\nFundingRow\x12\x0c\n\x04line\x18\x01 \x01(\r\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\x03\x12\x14\n\x06reason\x18\x04 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x06row_id\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x0f\n\x07is_cash\x18\x06 \x01(\x08\"\xf6\x01\n\rFundingResult\x12%\n\x03row\x18\x01 \x01(\x0b\x32\x18.interbank.v1.FundingRow\x12&\n\x07outcome\x18\x02 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x06reason\x18\x03 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x16\n\x0etransaction_id\x18\x04 \x01(\t\x12\x12\n\x04name\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12\r\n\x05\x65rror\x18\x06 \x01(\t\x12.\n\nerror_code\x18\x07 \x01(\x0e\x32\x1a.interbank.v1.FundingError\"@\n\x13PreviewBatchRequest\x12)\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.FundingBatch\"V\n\x14PreviewBatchResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.FundingResult\x12\x10\n\x08warnings\x18\x02 \x03(\t\"E\n\x18PreviewLargeBatchRequest\x12)\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.FundingBatch\"[\n\x19PreviewLargeBatchResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.FundingResult\x12\x10\n\x08warnings\x18\x02 \x03(\t\"k\n\x0fRunBatchRequest\x12)\n\x05\x62\x61tch\x18\x01 \x01(\x0b\x32\x1a.interbank.v1.FundingBatch\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x1e\n\x16whole_balance_accounts\x18\x03 \x03(\t\"@\n\x10RunBatchResponse\x12,\n\x07results\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.FundingResult*\xb9\x01\n\x0c\x46undingError\x12\x1d\n\x19\x46UNDING_ERROR_UNSPECIFIED\x10\x00\x12!\n\x1d\x46UNDING_ERROR_UNKNOWN_ACCOUNT\x10\x01\x12\"\n\x1e\x46UNDING_ERROR_INACTIVE_ACCOUNT\x10\x02\x12 \n\x1c\x46UNDING_ERROR_CHANGED_AMOUNT\x10\x03\x12!\n\x1d\x46UNDING_ERROR_POSSIBLE_REPEAT\x10\x04\x32\xc8\x02\n\x0e\x46undingService\x12g\n\x0cPreviewBatch\x12!.interbank.v1.PreviewBatchRequest\x1a\".interbank.v1.PreviewBatchResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12q\n\x11PreviewLargeBatch\x12&.interbank.v1.PreviewLargeBatchRequest\x1a\'.interbank.v1.PreviewLargeBatchResponse\"\x07\xaa\xbb\x18\x03\n\x01\x02(\x01\x30\x01\x12Z\n\x08RunBatch\x12\x1d.interbank.v1.RunBatchRequest\x1a\x1e.interbank.v1.RunBatchResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -46,26 +46,26 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FUNDINGSERVICE'].methods_by_name['PreviewLargeBatch']._serialized_options = b'\252\273\030\003\n\001\002'
   _globals['_FUNDINGSERVICE'].methods_by_name['RunBatch']._loaded_options = None
   _globals['_FUNDINGSERVICE'].methods_by_name['RunBatch']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
-  _globals['_FUNDINGERROR']._serialized_start=1084
-  _globals['_FUNDINGERROR']._serialized_end=1234
-  _globals['_FUNDINGBATCH']._serialized_start=99
-  _globals['_FUNDINGBATCH']._serialized_end=211
-  _globals['_FUNDINGROW']._serialized_start=213
-  _globals['_FUNDINGROW']._serialized_end=339
-  _globals['_FUNDINGRESULT']._serialized_start=342
-  _globals['_FUNDINGRESULT']._serialized_end=588
-  _globals['_PREVIEWBATCHREQUEST']._serialized_start=590
-  _globals['_PREVIEWBATCHREQUEST']._serialized_end=654
-  _globals['_PREVIEWBATCHRESPONSE']._serialized_start=656
-  _globals['_PREVIEWBATCHRESPONSE']._serialized_end=742
-  _globals['_PREVIEWLARGEBATCHREQUEST']._serialized_start=744
-  _globals['_PREVIEWLARGEBATCHREQUEST']._serialized_end=813
-  _globals['_PREVIEWLARGEBATCHRESPONSE']._serialized_start=815
-  _globals['_PREVIEWLARGEBATCHRESPONSE']._serialized_end=906
-  _globals['_RUNBATCHREQUEST']._serialized_start=908
-  _globals['_RUNBATCHREQUEST']._serialized_end=1015
-  _globals['_RUNBATCHRESPONSE']._serialized_start=1017
-  _globals['_RUNBATCHRESPONSE']._serialized_end=1081
-  _globals['_FUNDINGSERVICE']._serialized_start=1237
-  _globals['_FUNDINGSERVICE']._serialized_end=1565
+  _globals['_FUNDINGERROR']._serialized_start=1107
+  _globals['_FUNDINGERROR']._serialized_end=1292
+  _globals['_FUNDINGBATCH']._serialized_start=100
+  _globals['_FUNDINGBATCH']._serialized_end=234
+  _globals['_FUNDINGROW']._serialized_start=236
+  _globals['_FUNDINGROW']._serialized_end=362
+  _globals['_FUNDINGRESULT']._serialized_start=365
+  _globals['_FUNDINGRESULT']._serialized_end=611
+  _globals['_PREVIEWBATCHREQUEST']._serialized_start=613
+  _globals['_PREVIEWBATCHREQUEST']._serialized_end=677
+  _globals['_PREVIEWBATCHRESPONSE']._serialized_start=679
+  _globals['_PREVIEWBATCHRESPONSE']._serialized_end=765
+  _globals['_PREVIEWLARGEBATCHREQUEST']._serialized_start=767
+  _globals['_PREVIEWLARGEBATCHREQUEST']._serialized_end=836
+  _globals['_PREVIEWLARGEBATCHRESPONSE']._serialized_start=838
+  _globals['_PREVIEWLARGEBATCHRESPONSE']._serialized_end=929
+  _globals['_RUNBATCHREQUEST']._serialized_start=931
+  _globals['_RUNBATCHREQUEST']._serialized_end=1038
+  _globals['_RUNBATCHRESPONSE']._serialized_start=1040
+  _globals['_RUNBATCHRESPONSE']._serialized_end=1104
+  _globals['_FUNDINGSERVICE']._serialized_start=1295
+  _globals['_FUNDINGSERVICE']._serialized_end=1623
 # @@protoc_insertion_point(module_scope)

@@ -34,6 +34,8 @@ class _FundingErrorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_FundingE
     """The account is frozen or closed."""
     FUNDING_ERROR_CHANGED_AMOUNT: _FundingError.ValueType  # 3
     """The batch has already committed another amount for the account."""
+    FUNDING_ERROR_POSSIBLE_REPEAT: _FundingError.ValueType  # 4
+    """The row may repeat a committed row that had another row ID. See `FundingBatch.rows_are_new`."""
 
 class FundingError(_FundingError, metaclass=_FundingErrorEnumTypeWrapper):
     """The kind of error in a row of a batch."""
@@ -46,6 +48,8 @@ FUNDING_ERROR_INACTIVE_ACCOUNT: FundingError.ValueType  # 2
 """The account is frozen or closed."""
 FUNDING_ERROR_CHANGED_AMOUNT: FundingError.ValueType  # 3
 """The batch has already committed another amount for the account."""
+FUNDING_ERROR_POSSIBLE_REPEAT: FundingError.ValueType  # 4
+"""The row may repeat a committed row that had another row ID. See `FundingBatch.rows_are_new`."""
 Global___FundingError: _TypeAlias = FundingError  # noqa: Y015
 
 @_typing.final
@@ -57,10 +61,16 @@ class FundingBatch(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
+    ROWS_ARE_NEW_FIELD_NUMBER: _builtins.int
     kind: _payment_pb2.TransactionKind.ValueType
     """`TRANSACTION_KIND_DEPOSIT` or `TRANSACTION_KIND_WITHDRAWAL`."""
     key: _builtins.str
     """The idempotency key of the batch, such as `allowance-2027-01`. Required."""
+    rows_are_new: _builtins.bool
+    """Confirms that no row has lost or changed its row ID. Otherwise, a row is refused if it has the account and the
+    amount of a committed row whose ID the batch lacks, and that row had the same `key`. If the row has no ID, or
+    its ID looks like a date, the same reason suffices.
+    """
     @_builtins.property
     def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___FundingRow]:
         """The rows, in the order of their file."""
@@ -71,10 +81,11 @@ class FundingBatch(_message.Message):
         kind: _payment_pb2.TransactionKind.ValueType = ...,
         key: _builtins.str = ...,
         rows: _abc.Iterable[Global___FundingRow] | None = ...,
+        rows_are_new: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "kind", b"kind", "rows", b"rows"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "kind", b"kind", "rows", b"rows", "rows_are_new", b"rows_are_new"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -238,7 +249,7 @@ class PreviewLargeBatchRequest(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def batch(self) -> Global___FundingBatch:
-        """The next rows of the batch. Every part must have the same kind and key. Required."""
+        """The next rows of the batch. Every part must have the same values in its other fields. Required."""
 
     def _streamed_response(self) -> PreviewLargeBatchResponse: ...
     def __init__(

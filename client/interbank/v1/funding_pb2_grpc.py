@@ -104,8 +104,8 @@ class FundingServiceServicer:
 
         - `INVALID_ARGUMENT`: a field or a row is invalid. No money was moved.
         - `FAILED_PRECONDITION`: the batch is waiting for a second operator (see `ProposalService`), a row
-        contradicts what has been committed, or a row without a row ID equals a committed row that had one. No money
-        was moved.
+        contradicts what has been committed, or a row may have lost its row ID (see `rows_are_new`). No money was
+        moved.
         - `UNAVAILABLE`: some rows are left because a bank is unavailable. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

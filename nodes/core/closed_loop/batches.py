@@ -24,6 +24,9 @@ Only an account's first unpaired row is reported as AMBIGUOUS or CHANGED, becaus
 batch. A transaction that is left over when every row is paired causes a warning, because removing a row undoes
 nothing. A decline never decides a case.
 
+A row that is LEFT may still have lost the ID under which it was committed. `Batch.doubt` finds such rows, and the
+operator must then confirm that they are new.
+
 The gateway's records may contain a batch that has paid out the stalls for a settlement window. Its row IDs mark
 its withdrawals as payouts, so they are reserved. Payouts are made by runs (`nodes.core.closed_loop.payouts`).
 """
@@ -31,7 +34,7 @@ its withdrawals as payouts, so they are reserved. Payouts are made by runs (`nod
 import re
 import unicodedata
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from itertools import count
@@ -50,6 +53,9 @@ ZERO_DECIMALS = "", ".0", ".00", ",0", ",00"
 """What programs append to a whole number."""
 _DERIVED_ID_VERSION = 8
 """See `interbank.payment_files.file_payment_id`."""
+_MONTH = "(jan|jän|feb|fév|mar|mär|mrz|apr|avr|ma[iy]|ju[nl]|jui[nl]|aug|août|sept?|o[ck]t|nov|d[eé][cz])[vr]?"
+_DATE = re.compile(rf"[0-9]{{1,2}}[./][0-9]{{1,2}}[./][0-9]{{2,4}}|[0-9./-]{{0,3}}{_MONTH}[0-9./-]{{0,4}}")
+"""What a spreadsheet makes of a row ID that it takes for a date, such as ``Jan 27`` or ``01.01.2027``."""
 _EXAMPLES_MAX = 5
 _WARNINGS_MAX = 20
 """The most warnings of one kind that `limit` keeps."""
@@ -178,6 +184,7 @@ class ErrorCode(IntEnum):
     UNKNOWN_ACCOUNT = 1
     INACTIVE_ACCOUNT = 2
     CHANGED_AMOUNT = 3
+    POSSIBLE_REPEAT = 4
 
 
 class Funds(NamedTuple):
@@ -214,12 +221,14 @@ class Progress:
 class Batch:
     """The rows of a batch, and their progress. ``key`` is the batch's key, as a payment ID.
 
-    Call `add` for each row, and `match` for each account. A preview then calls `check` for each account, and
-    `check_ceiling` for each bank.
+    Call `add` for each row, and `match` for each account. A preview then calls `check` and `doubt` for each
+    account, and `check_ceiling` for each bank.
     """
 
-    def __init__(self, kind: Kind, key: str, currency: str) -> None:
-        self.kind, self.key = kind, key
+    def __init__(self, kind: Kind, key: str, currency: str, *, rows_are_new: bool = False) -> None:
+        self.kind, self.key, self.rows_are_new = kind, key, rows_are_new
+        self.mark = f'{{"batch":"{key}"}}'
+        """The metadata of the transactions of its rows with row IDs, whose payment IDs do not reveal the batch."""
         self.rows: list[Progress] = []
         self.by_account: dict[str, list[Progress]] = {}
         """The well-formed rows."""
@@ -291,11 +300,8 @@ class Batch:
                 )
         return ""
 
-    def check(self, account: str, funds: Funds | None, lookalikes: Container[tuple[str, int, str]]) -> None:
-        """Fill in an account's whole balance, and report an error if its bank would decline a row.
-
-        ``lookalikes`` contains the account, amount and reason of the committed transactions that have row IDs.
-        """
+    def check(self, account: str, funds: Funds | None) -> None:
+        """Fill in an account's whole balance, and report an error if its bank would decline a row."""
         rows = self.by_account[account]
         whole = next((progress for progress in rows if progress.is_whole_balance), None)
         if whole and funds and (whole.is_left or whole.case is Case.MATCHED):
@@ -307,18 +313,14 @@ class Batch:
                     f"{account} keeps {self.money(rest_minor)}: withdraw that later, with {key}"
                 )
         left = [progress for progress in rows if progress.is_left and (progress.row.amount_minor or not funds)]
-        if left and (problem := self._find_problem([progress.row for progress in left], funds, lookalikes)):
+        if left and (problem := self._find_problem([progress.row for progress in left], funds)):
             left[0].error = f"{account} {problem}"
             if not (funds and funds.is_active):
                 left[0].error_code = ErrorCode.INACTIVE_ACCOUNT if funds else ErrorCode.UNKNOWN_ACCOUNT
 
-    def _find_problem(
-        self, rows: list[Row], funds: Funds | None, lookalikes: Container[tuple[str, int, str]]
-    ) -> str:
+    def _find_problem(self, rows: list[Row], funds: Funds | None) -> str:
         if funds is None:
             return "does not exist"
-        if problem := find_lost_row_id(rows, lookalikes):
-            return problem
         if not funds.is_active:
             return "is frozen or closed: unfreeze it, or remove the row"
         if any(row.amount_minor > PAYMENT_MAX for row in rows):
@@ -326,6 +328,47 @@ class Batch:
         if self.kind is Kind.WITHDRAWAL and sum(row.amount_minor for row in rows) > funds.available_minor:
             return f"has only {self.money(funds.available_minor)} available: lower the amount"
         return ""
+
+    def doubt(self, account: str, committed: Iterable[Decision]) -> None:
+        """Report an error for each row that may repeat a transaction whose row ID the list does not contain.
+
+        ``committed`` are the account's transactions of the batch's kind that have row IDs.
+        """
+        if self.rows_are_new:
+            return
+        rows = self.by_account[account]
+        listed = {progress.decision.sequence for progress in rows if progress.decision}
+        by_amount = defaultdict[int, list[Decision]](list)
+        for decision in sorted(committed, key=lambda it: -it.sequence):
+            by_amount[decision.transaction.amount_minor].append(decision)
+        for progress in rows:
+            suspects = self._list_suspects(progress.row, by_amount[progress.row.amount_minor])
+            if progress.is_left and (earlier := next((it for it in suspects if it.sequence not in listed), None)):
+                cause = (
+                    "under another id: restore that id" if progress.row.row_id else "with an id: add that column"
+                )
+                progress.error_code = ErrorCode.POSSIBLE_REPEAT
+                progress.error = (
+                    f"{account} already has a {self.kind.name.lower()} of {_amount_of(earlier.transaction)} for"
+                    f" {quote(earlier.transaction.memo)}, {cause}, remove the row, or confirm that the rows are"
+                    " new"
+                )
+
+    def _list_suspects(self, row: Row, equal: Sequence[Decision]) -> Iterator[Decision]:
+        """Yield those of the transactions with a row's amount, newest first, that the row may repeat.
+
+        Next month's allowance has the same amounts and reasons too, but it has a new key and intact row IDs.
+        """
+        is_id_suspect = not row.row_id or _DATE.fullmatch(row.row_id)
+        is_latest = True
+        for decision in equal:
+            transaction = decision.transaction
+            # Without a mark, the batch is unknown. Asking about older ones too would never end.
+            may_be_own = is_latest and not transaction.metadata
+            has_reason = transaction.memo == row.reason
+            if transaction.metadata == self.mark or (has_reason and (is_id_suspect or may_be_own)):
+                yield decision
+            is_latest &= not has_reason
 
     def check_ceiling(self, bank: str, room_minor: int) -> None:
         """Report an error if the deposits that are left would take a bank above its ceiling."""
@@ -419,19 +462,6 @@ def is_final_decline(decision: Decision, proposed_after: int) -> bool:
     return (
         not decision.is_committed and decision.reason not in PASSING_REASONS and decision.sequence > proposed_after
     )
-
-
-def find_lost_row_id(rows: Iterable[Row], lookalikes: Container[tuple[str, int, str]]) -> str:
-    """Return what is wrong with an account whose rows may repeat those of a file with row IDs, or an empty string.
-
-    Nothing else shows that a file has lost its column of row IDs since an earlier run.
-    """
-    if any(not row.row_id and (row.account, row.amount_minor, row.reason) in lookalikes for row in rows):
-        return (
-            "already has a transaction with this amount and reason, from a file with the column id: add that"
-            " column, or give another reason if this row is new"
-        )
-    return ""
 
 
 def is_derived_id(payment_id: str) -> bool:

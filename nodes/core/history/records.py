@@ -193,6 +193,8 @@ class RegisteredFile(Record, frozen=True):
     """The hash of the file's payments as defined in file.proto, or ``sha256`` if the client did not send one."""
     dates_sha256: bytes = b""
     registered_at_us: int = 0
+    is_forced: bool = False
+    """Whether the user has confirmed that its rows are to be paid, even if they repeat other payments."""
 
 
 TurnoverValues = tuple[int, str, str, int, int, int, int, int, int]

@@ -33,6 +33,7 @@ _ANOTHER_RUN = "another run has ordered these rows: repeat the command to see wh
 _ADVICE: dict[int, str] = {
     ErrorCode.UNKNOWN_ACCOUNT: ": `cluster account ls` lists the accounts",
     ErrorCode.CHANGED_AMOUNT: " (the batch name is the value of --id)",
+    ErrorCode.POSSIBLE_REPEAT: " (--rows-are-new)",
 }
 
 
@@ -51,9 +52,11 @@ class Plan(NamedTuple):
     """What a run sends, which is every row of the accounts in ``rows``."""
 
 
-def preview_file(gateway: AdminClient, kind: Kind, key: str, file: FundingFile, source: Path) -> Plan:
+def preview_file(
+    gateway: AdminClient, kind: Kind, key: str, file: FundingFile, source: Path, *, rows_are_new: bool = False
+) -> Plan:
     """Compare a file with the cluster, and change nothing. Raises `CommandError` with all of its errors."""
-    batch = partial(FundingBatch, kind=TransactionKind.ValueType(kind), key=key)
+    batch = partial(FundingBatch, kind=TransactionKind.ValueType(kind), key=key, rows_are_new=rows_are_new)
     results, warnings = list[FundingResult](), list(file.warnings)
     if file.rows:
         try:

@@ -74,6 +74,9 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
         metavar="NAME",
         help="The character encoding of FILE, such as windows-1252. The default is UTF-8.",
     )
+    @click.option(
+        "--rows-are-new", is_flag=True, help="Confirm that rows are new, although equal ones had other ids."
+    )
     @cash_option
     @ignore_column_option
     @click.option("--dry-run", is_flag=True, help="Check the file and show its totals, but move no money.")
@@ -106,10 +109,12 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
                     )
                 for row in content.rows:
                     row.is_cash = options["is_cash"]
-                plan = preview_file(gateway, kind, options["key"], content, file)
+                plan = preview_file(
+                    gateway, kind, options["key"], content, file, rows_are_new=options["rows_are_new"]
+                )
             click.echo("\n".join(_preview(verb, plan, config.currency)), err=True)
             if dry_run or not plan.rows:
-                how = "give the rows new ids" if plan.has_row_ids else "use a new --id"
+                how = "give the rows new ids, and use a new --id" if plan.has_row_ids else "use a new --id"
                 advice = "" if plan.rows or not plan.earlier_minor else f"; to {verb} again, {how}"
                 print_result(output, f"no money was moved{advice}", **_to_json(plan, [], []))
                 return

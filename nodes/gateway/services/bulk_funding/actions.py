@@ -60,6 +60,8 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
     await preview_batch(engine, batch)
     # The remaining errors are rows that their banks will decline, unless something changes until then.
     warnings = limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
+    if batch.rows_are_new:
+        warnings.append("the proposer has confirmed that the rows are new, even if equal ones have been completed")
     reasons = list(dict.fromkeys(row.reason for row in rows))
     title = f"Deposit {total} into" if batch.kind is Kind.DEPOSIT else f"Withdraw {total} from"
     title += f" {accounts}" + (f": {reasons[0]}" if len(reasons) == 1 else "")

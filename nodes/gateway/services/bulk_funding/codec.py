@@ -59,7 +59,7 @@ def parse_batch(batch: pb.FundingBatch, currency: str) -> Batch:
         raise invalid_fields(("batch.key", explanation))
     if not batch.rows:
         raise invalid_fields(("batch.rows", "must not be empty"))
-    parsed = Batch(Kind(batch.kind), key, currency)
+    parsed = Batch(Kind(batch.kind), key, currency, rows_are_new=batch.rows_are_new)
     add_rows(parsed, batch.rows)
     return parsed
 

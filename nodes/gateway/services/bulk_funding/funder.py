@@ -53,19 +53,23 @@ class Funder:
         self._currency = currency
 
     async def order(
-        self, kind: Kind, rows: Sequence[Row], actor: str, others: Iterable[str] = ()
+        self, kind: Kind, rows: Sequence[Row], actor: str, others: Iterable[str] = (), mark: str = ""
     ) -> list[Decision]:
         """Order each row whose row ID has not been committed, and return one decision for each row.
 
         If a row ID was committed earlier, its decision is returned, even if it has another kind, account or
         amount. A declined row is attempted again by the next call, unless that call carries out an older
         proposal. ``others`` are the request's remaining row IDs, whose deposits were not made by hand.
+        ``mark`` becomes the metadata of the transactions.
 
         Raises `InvalidArgument` before any money moves if a row is malformed. If a row cannot be started, the
         other rows are completed, and then its `RpcError` is raised, such as `Unavailable` if its bank is down.
         """
         assert all(row.row_id for row in rows)
-        orders = {row.row_id: parse_row(kind, row, self._currency, actor) async for row in paced(reversed(rows))}
+        orders = {
+            row.row_id: replace(parse_row(kind, row, self._currency, actor), metadata=mark)
+            async for row in paced(reversed(rows))
+        }
         series = {row.row_id: Series.of_row_id(row.row_id) async for row in paced(rows)}
         by_hand = await find_made_by_hand(self._engine, kind, map(Series.of_row_id, chain(series, others)))
         decided = await self._commit_once(series, orders, by_hand)
@@ -136,7 +140,7 @@ class Funder:
 
         if batch.row_ids:
             left = [progress.row for progress in batch.rows if progress.is_left]
-            await self.order(batch.kind, left, actor, batch.row_ids)
+            await self.order(batch.kind, left, actor, batch.row_ids, batch.mark)
         else:
             by_hand = await find_made_by_hand(self._engine, batch.kind, series.values())
             await _run_all([partial(complete, account) for account in batch.by_account])

@@ -7,8 +7,8 @@ from functools import partial
 from itertools import chain
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.closed_loop.batches import Batch, Funds, Row, account_of, find_lost_row_id, respell_row_id, shorten
-from nodes.core.models import Decision, Kind, Transaction
+from nodes.core.closed_loop.batches import Batch, Funds, Row, account_of, respell_row_id, shorten
+from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -60,20 +60,18 @@ def refuse_contradictions(batch: Batch) -> None:
 
 
 async def refuse_lost_row_ids(engine: PaymentEngine, batch: Batch) -> None:
-    """Raise `FailedPrecondition` if a row that `match_batch` has left may repeat a row of a file with row IDs."""
-    if batch.row_ids:
-        return
-    lookalikes = {
-        (account_of(transaction), transaction.amount_minor, transaction.memo)
-        async for transaction in _scan_similar(engine, [it.row for it in batch.rows if it.is_left])
-        if transaction.kind is batch.kind and has_row_id(transaction.payment_id)
-    }
+    """Raise `FailedPrecondition` if a row that `match_batch` has left may have lost or changed its row ID."""
+    committed = defaultdict[str, list[Decision]](list)
+    async for decision in _scan_similar(engine, [it.row for it in batch.rows if it.is_left]):
+        if decision.transaction.kind is batch.kind and has_row_id(decision.transaction.payment_id):
+            committed[account_of(decision.transaction)].append(decision)
     for account, rows in batch.by_account.items():
-        if problem := find_lost_row_id((progress.row for progress in rows if progress.is_left), lookalikes):
-            raise FailedPrecondition(f"{account} {problem}")
+        batch.doubt(account, committed[account])
+        if error := next((progress.error for progress in rows if progress.error), ""):
+            raise FailedPrecondition(error)
 
 
-async def _scan_similar(engine: PaymentEngine, rows: Sequence[Row]) -> AsyncIterator[Transaction]:
+async def _scan_similar(engine: PaymentEngine, rows: Sequence[Row]) -> AsyncIterator[Decision]:
     """Yield the committed deposits and withdrawals that have the account of a row, and the amount of a row."""
 
     async def read(bank: str, until: int, state: ReadState) -> tuple[list[Decision], int]:
@@ -87,7 +85,7 @@ async def _scan_similar(engine: PaymentEngine, rows: Sequence[Row]) -> AsyncIter
         while until:
             found, until = await engine.read(partial(read, bank, until))
             for decision in found:
-                yield decision.transaction
+                yield decision
 
 
 def _group_by_bank(accounts: Iterable[str]) -> dict[str, list[str]]:
@@ -102,19 +100,20 @@ async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
     """Like `match_batch`, and also check that the banks would accept the rows. Raises `RpcError`."""
     funds, rooms_minor = await _read_banks(engine, batch)
     await match_batch(engine, batch)
-    lookalikes, removed = set[tuple[str, int, str]](), defaultdict[str, list[Decision]](list)
+    with_row_ids, removed = defaultdict[str, list[Decision]](list), defaultdict[str, list[Decision]](list)
     # No key leads to the accounts that were removed from the file, or to the row IDs that it has lost.
     async for decision in scan_committed(engine, batch.kind):
         transaction = decision.transaction
         if (account := account_of(transaction)) in batch.by_account:
             if has_row_id(transaction.payment_id):
-                lookalikes.add((account, transaction.amount_minor, transaction.memo))
+                with_row_ids[account].append(decision)
         elif transaction.payment_id.startswith(Series.of_account(account, batch.kind, batch.key).prefix):
             removed[account].append(decision)
     for account, decisions in removed.items():
         batch.match(account, decisions[::-1], {})
     for number, account in enumerate(batch.by_account, 1):
-        batch.check(account, funds.get(account), lookalikes)
+        batch.check(account, funds.get(account))
+        batch.doubt(account, with_row_ids[account])
         if not number % _PAGE:
             await asyncio.sleep(0)  # Let payments continue.
     for bank, room_minor in rooms_minor.items():

@@ -42,8 +42,10 @@ class FundingService(funding_pb2_grpc.FundingServiceServicer):
         first = (await anext(requests, pb.PreviewLargeBatchRequest())).batch
         batch, rows = parse_batch(first, self._currency), list(first.rows)
         async for request in requests:
-            if (request.batch.kind, request.batch.key) != (first.kind, first.key):
-                raise invalid_fields(("batch", "must have the same kind and key in every part"))
+            if any(
+                getattr(request.batch, name) != getattr(first, name) for name in ("kind", "key", "rows_are_new")
+            ):
+                raise invalid_fields(("batch", "must have the same kind, key and rows_are_new in every part"))
             add_rows(batch, request.batch.rows)
             rows += request.batch.rows
         await preview_batch(self._engine, batch)

@@ -2,10 +2,12 @@
 
 from contextlib import suppress
 from datetime import datetime, tzinfo
-from itertools import islice
+from itertools import groupby, islice
+
+from msgspec.structs import replace
 
 from interbank.names import format_transaction_id, is_payment_id, split_account
-from interbank.payment_files import FILE_HASHES_MAX, FILE_IDS_MAX, FILE_PAYMENTS_MAX
+from interbank.payment_files import FILE_HASHES_MAX, FILE_IDS_MAX, FILE_PAYMENTS_MAX, FILE_ROWS_MAX
 from interbank.sanitize import validate_memo
 from interbank.v1 import file_pb2 as pb
 from interbank.v1 import file_pb2_grpc, payment_pb2
@@ -20,7 +22,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.directory import resolve_accounts
 from nodes.gateway.registry.live import LiveRegistry
-from nodes.gateway.services.payments.repeated_rows import Repeats, Starts, find_repeats, row_key
+from nodes.gateway.services.payments.file_leases import FileLeases
+from nodes.gateway.services.payments.repeated_rows import RECENT_US, Repeats, RowCheck, row_key
 from nodes.gateway.services.payments.service import parse_own_payment
 from nodes.rpc.context import Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
@@ -32,14 +35,13 @@ from nodes.rpc.errors import (
     invalid_fields,
 )
 from nodes.rpc.interceptors.limits import admit_items
-from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.gateway_tables import save_rows
 from nodes.storage.interface import GatewayStore
 
 _ACCOUNTS_MAX, _PAYMENTS_MAX = 1000, 1024
-_DUPLICATE_WINDOW_US = 3 * 24 * 3600 * 1_000_000
-_FILES_MAX, _LOOKUPS_MAX = 20, 1000
-"""The most earlier files and decisions that one registration reads. Payments are delayed while it reads."""
-_REPEATS_NAMED_MAX = 19
+_LOOKUPS_MAX = 1000
+"""The most decisions of a file that one registration reads. Payments are delayed while it reads."""
+_REPEATS_NAMED_MAX, _RANGES_MAX = 19, 100
 """The details of an error must fit into gRPC's trailers."""
 
 
@@ -55,7 +57,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         time_zone: tzinfo,
     ) -> None:
         self._engine = engine
-        self._starts = Starts(engine)
+        self._leases = FileLeases(engine)
         self._audit = audit
         self._registry = registry
         self._currency = currency
@@ -83,28 +85,51 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         return response
 
     async def RegisterFile(self, request: pb.RegisterFileRequest, context: Context) -> pb.RegisterFileResponse:
-        """Record a file's hash, unless its name is already registered or it repeats recent payments."""
+        """Record a file's hash, unless its name has other content, or its rows repeat other payments."""
         _validate_registration(request)
         hashes = request.sha256, request.payments_sha256 or request.sha256, request.dates_sha256
-        file = RegisteredFile(current_principal().user, request.name, *hashes, clock.now_us())
-        if request.payment_hashes and not request.force:
-            known, _ = await self._register(file, request, dry_run=True)
-            # The payments that preceded a file's registration have been checked, or the user has forced the file.
-            since_us = max(file.registered_at_us - _DUPLICATE_WINDOW_US, known.registered_at_us if known else 0)
-            must_wait = await self._starts.must_wait(file.user, request)
-            repeats = await find_repeats(self._engine, file.user, request, since_us)
-            if repeats.earlier:
-                self._starts.forget(file.user, file.name)
-                raise self._refuse_repeats(repeats, request)
-            if must_wait:
-                raise Unavailable(
-                    "another file with some of the same payments has just been submitted",
-                    retry_after_s=RETRY_AFTER_S,
-                )
-            if repeats.resume_at:
-                return pb.RegisterFileResponse(resume_at=repeats.resume_at)
-        known, has_outcomes = await self._register(file, request, dry_run=request.dry_run)
+        file = RegisteredFile(current_principal().user, request.name, *hashes, clock.now_us(), request.force)
+        try:
+            if request.payment_hashes:
+                known, _ = await self._register(file, request, dry_run=True)
+                if resume_at := await self._check_rows(known or file, request):
+                    return pb.RegisterFileResponse(resume_at=resume_at)
+            has_more = bool(request.rows) and request.first_position + len(request.rows) < request.count
+            known, has_outcomes = await self._register(file, request, dry_run=request.dry_run or has_more)
+        except FailedPrecondition:
+            self._release(file, request)
+            raise
         return pb.RegisterFileResponse(replayed=known is not None, has_outcomes=has_outcomes)
+
+    def _release(self, file: RegisteredFile, request: pb.RegisterFileRequest) -> None:
+        if not request.dry_run:
+            self._leases.release(file.user, request)
+
+    async def _check_rows(self, file: RegisteredFile, request: pb.RegisterFileRequest) -> int:
+        """Return the ``resume_at`` of the response. Raises `RpcError` if a row must not be paid, or not yet."""
+        lease = self._leases.take(file.user, request)
+        if request.force or file.is_forced:
+            return 0
+        # For a file that is resumed, every payment since its first attempt is recent.
+        check = RowCheck(self._engine, file.user, request, file.registered_at_us - RECENT_US, self._time_zone)
+        newest, obstacle = request.resume_at, ""
+        if not newest or (lease.checking is None and not request.dry_run):
+            rival = await self._leases.find_rival(file.user, lease)
+            is_in_flight, newest = await check.look_in_flight()
+            lease.checking = newest
+            if rival:
+                obstacle = f"the file {rival!r} is being paid, and has a row with the same payee and amount"
+            elif is_in_flight:
+                obstacle = "a payment with the payee and the amount of a row is waiting for a bank"
+        repeats = await check.find_repeats(newest, lease.checked)
+        if repeats.earlier:
+            raise self._refuse_repeats(repeats, request)
+        if obstacle:
+            self._release(file, request)
+            raise Unavailable(f"{obstacle}; submit this file again later", retry_after_s=RETRY_AFTER_S)
+        if not repeats.resume_at:
+            lease.checked = lease.checking or 0
+        return repeats.resume_at
 
     async def _register(
         self, file: RegisteredFile, request: pb.RegisterFileRequest, *, dry_run: bool
@@ -115,11 +140,13 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         # One query, so that no other registration comes between the reads and the write.
         async def register(state: GatewayState) -> tuple[RegisteredFile | None, bool]:
             known = await state.store.find_file(file.user, file.name)
-            if known is None and not request.force:
-                known = await find_duplicate(state.store, file, request.count)
-            if known is None and not dry_run:
-                self._audit.record_file(caller, file)
-                await state.store.commit(GatewayChanges(files=[file]))
+            if known is None and not (request.force or request.rows):
+                known = await _find_equal_file(state.store, file, request.count)
+            is_newly_forced = known and known.sha256 == file.sha256 and file.is_forced and not known.is_forced
+            if (known is None or is_newly_forced) and not dry_run:
+                record = replace(known, is_forced=True) if known else file
+                self._audit.record_file(caller, record)
+                await state.store.commit(save_rows({"registered_file": [record]}))
             keys = _payment_keys(file, min(request.count, _LOOKUPS_MAX))
             return known, bool(keys and await state.store.load_decisions(keys))
 
@@ -134,19 +161,20 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         if known and known.sha256 != file.sha256:
             message = (
                 f"a file with different content was already submitted as {file.name!r}, and may have been paid;"
-                " check the outcomes of its payments before you submit this file under a new name"
+                " submit the rows that it has not paid under a new name"
             )
             raise idempotency_conflict("sha256", message)
         return known, has_outcomes
 
     def _refuse_repeats(self, repeats: Repeats, request: pb.RegisterFileRequest) -> RpcError:
+        count = len(repeats.earlier)
         is_complete = not repeats.resume_at and len(request.payment_hashes) >= request.count
         message = (
-            f"{'' if is_complete else 'at least '}{len(repeats.earlier):,} of the file's payments"
-            f" {'was' if len(repeats.earlier) == 1 else 'were'} already made in the last 72 hours, with the same"
-            " payee, amount and end-to-end ID; submit a file without what has been paid"
+            f"{'' if is_complete else 'at least '}{count:,} of the file's rows {'has' if count == 1 else 'have'}"
+            " the payee and the amount of a payment that you have already made; remove what has been paid, and"
+            " give a new payment its own end-to-end ID"
         )
-        violations = [("force", message)]
+        violations = [("force", message), ("payments", _join_ranges(list(repeats.earlier)))]
         for position, decision in islice(repeats.earlier.items(), _REPEATS_NAMED_MAX):
             payment, at = decision.transaction, self._format_time(decision.decided_at_us)
             description = f"this payment was made on {at}, as {format_transaction_id(*payment.key)}"
@@ -187,9 +215,12 @@ def _validate_registration(request: pb.RegisterFileRequest) -> None:
     for field in ("payments_sha256", "dates_sha256"):
         if len(getattr(request, field)) not in (0, HASH_BYTES):
             raise invalid_fields((field, f"must be empty or {HASH_BYTES} bytes long"))
-    for field, items_max in ("payment_hashes", FILE_HASHES_MAX), ("end_to_end_ids", FILE_IDS_MAX):
+    limits = {"payment_hashes": FILE_HASHES_MAX, "end_to_end_ids": FILE_IDS_MAX, "rows": FILE_ROWS_MAX}
+    for field, items_max in limits.items():
         if len(getattr(request, field)) > items_max:
             raise invalid_fields((field, f"must contain at most {items_max:,} items"))
+    if request.rows and len(request.rows) != len(request.payment_hashes):
+        raise invalid_fields(("rows", "must contain one item for each of the payment_hashes"))
     if request.first_position >= FILE_PAYMENTS_MAX:
         raise invalid_fields(("first_position", f"must be less than {FILE_PAYMENTS_MAX:,}"))
 
@@ -211,20 +242,20 @@ def _payment_keys(file: RegisteredFile, count: int) -> list[IdempotencyKey]:
     return [row_key(file.user, file.name, position) for position in range(count)]
 
 
-async def find_duplicate(store: GatewayStore, file: RegisteredFile, count: int) -> RegisteredFile | None:
-    """Return a file from the last three days that may already have made the ``count`` payments of ``file``.
+def _join_ranges(positions: list[int]) -> str:
+    """Write the first of the ascending positions as in ``0-3,7-7``."""
+    runs = (list(run) for _, run in groupby(enumerate(positions), lambda pair: pair[1] - pair[0]))
+    return ",".join(f"{run[0][1]}-{run[-1][1]}" for run in islice(runs, _RANGES_MAX))
 
-    An earlier file whose payments were all declined is not a duplicate. It moved no money, and submitting it under
-    a new name is the only way to try its payments again. Return None if there is no duplicate.
+
+async def _find_equal_file(store: GatewayStore, file: RegisteredFile, count: int) -> RegisteredFile | None:
+    """Return a recent file that may have made the ``count`` payments of a file whose rows the client withholds.
+
+    A file whose payments were all declined has moved no money, and a new name is the only way to try them again.
     """
-    window = file.registered_at_us - _DUPLICATE_WINDOW_US, _FILES_MAX + 1
-    recent = await store.find_duplicate_files(file, *window)
-    # The same bytes have other memos, and thus another hash of the payments, if another encoding is stated.
-    recent += [earlier for earlier in await store.find_identical_files(file, *window) if earlier not in recent]
-    for number, earlier in enumerate(recent, 1):
-        if number > _FILES_MAX or not 0 < count * number <= _LOOKUPS_MAX:
-            return earlier
+    earlier = await store.find_equal_file(file, file.registered_at_us - RECENT_US)
+    if earlier and 0 < count <= _LOOKUPS_MAX:
         decisions = await store.load_decisions(_payment_keys(earlier, count))
-        if sum(not each.is_committed for each in decisions.values()) < count:
-            return earlier
-    return None
+        if sum(not decision.is_committed for decision in decisions.values()) == count:
+            return None
+    return earlier

@@ -1,31 +1,42 @@
 """Finds the rows of a payment file that the user has already paid, for example in an earlier version of the file.
 
-The user's recent payments come from the search index, so nothing is written, and older history costs nothing.
+A row *repeats* a payment of its user that has the same payee and amount, if one of these lines applies:
+
+    the payment is   and
+    ---------------  ----------------------------------------------------------------------------------------
+    recent           one of the two has no end-to-end ID, or both have the same
+    recent           has the same memo, and was not made before the row's execution date, because a program
+                     that exports a pain.001 file again may give every row a new ID
+    of any age       has the same end-to-end ID and the same memo
+
+Rows arrive as hashes, so that a large file needs few calls, each of which searches the user's payments.
 """
 
 import re
 import time
+from collections.abc import Iterable, Iterator
+from datetime import date, datetime, tzinfo
 from functools import partial
-from itertools import chain
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from interbank.payment_files import file_payment_id, hash_payment
+from interbank.payment_files import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
 from interbank.v1 import file_pb2 as pb
-from nodes.common.clock import clock
 from nodes.core.closed_loop.batches import ZERO_DECIMALS
-from nodes.core.models import Decision, IdempotencyKey, Kind
+from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
-from nodes.gateway.batch import ReadState
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.search import SCAN_S
 from nodes.storage.copy import pages
 from nodes.storage.search import terms
 from nodes.storage.search.reader import Found, search
 
-HEAD_START_S = 10
-"""How long a file has for its first payments, before another file with some of its rows is checked."""
+RECENT_DAYS = 5
+"""Longer than a weekend with two holidays, and shorter than the week between two wages."""
+RECENT_US = RECENT_DAYS * 24 * 3600 * 1_000_000
 _WHOLE_NUMBER = re.compile(r"([0-9]+)([.,]0+)?")
 _PADDED_DIGITS_MAX = 15
 _ID_LENGTH_MAX = 35
@@ -34,6 +45,9 @@ _LOOKUPS_MAX = 1000
 _STEP_ROWS = 500
 _POSITION_BYTES = 4
 """The length of the position with which a `file_payment_id` ends."""
+
+_Trait = tuple[str, int, int]
+"""Something that a row has in common with the payments that it repeats: a label, and up to two hashes."""
 
 
 class Repeats(NamedTuple):
@@ -44,93 +58,110 @@ class Repeats(NamedTuple):
     """The newest sequence number that has not been examined, or 0 if the search is complete."""
 
 
-class _Start(NamedTuple):
-    at_s: float
-    positions: dict[int, int]
-    """The position of each row in its file, by the row's hash."""
+class RowCheck:
+    """Compares the rows of one request with the user's payments. Those since ``since_us`` are recent."""
 
+    def __init__(
+        self, engine: PaymentEngine, user: str, request: pb.RegisterFileRequest, since_us: int, time_zone: tzinfo
+    ) -> None:
+        self._engine, self._user, self._request = engine, user, request
+        self._since_us, self._time_zone = since_us, time_zone
+        self._own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
+        self._transfers = {row.transfer_hash for row in request.rows}
+        self._digests = set(request.payment_hashes) - {0}
 
-class Starts:
-    """The files that were registered moments ago. Their rows are not paid yet, so `find_repeats` misses them."""
+    async def look_in_flight(self) -> tuple[bool, int]:
+        """Return whether an unpaid row may repeat a payment in flight, and the newest decision at that moment."""
 
-    def __init__(self, engine: PaymentEngine) -> None:
-        self._engine = engine
-        self._by_user: dict[str, dict[str, _Start]] = {}
+        async def read(state: GatewayState) -> tuple[list[Transaction], int]:
+            attempts = state.coordinator.in_flight.values()
+            return [it.transaction for it in attempts if self._counts(it.transaction)], state.last_sequence
 
-    async def must_wait(self, user: str, request: pb.RegisterFileRequest) -> bool:
-        """Return whether another file may be about to pay a row of this one. Otherwise, note this file's start.
+        payments, newest = await self._engine.query(read)
+        traits = {trait for payment in payments for trait in self._traits_of(payment, is_recent=True)}
+        rows = self._list_rows() if traits else ()
+        positions = [position for position, own, _ in rows if not traits.isdisjoint(own)]
+        return await has_unpaid(self._engine, self._user, self._request.name, positions), newest
 
-        Call it before `find_repeats`, so that one of the two sees each row.
+    async def find_repeats(self, newest: int, checked: int) -> Repeats:
+        """Examine the decisions from ``newest`` back to those that are ``checked``, for as long as one call may.
+
+        A row that has its own outcome is no repeat, because sending that row again pays nothing.
         """
-        self._forget_old()
-        rows = enumerate(request.payment_hashes, request.first_position)
-        positions = {digest: position for position, digest in rows if digest}
-        starts = self._by_user.setdefault(user, {})
-        # Nothing is awaited until this file is noted, so the later of two files always sees the earlier one.
-        shared = {
-            name: [position for digest, position in start.positions.items() if digest in positions][:_STEP_ROWS]
-            for name, start in starts.items()
-            if name != request.name
-        }
-        if not request.dry_run:
-            starts[request.name] = _Start(clock.now_s(), positions)
-        for name, others in shared.items():
-            if len(await _find_decided(self._engine, user, name, others)) < len(others):
-                self.forget(user, request.name)
-                return True
-        return False
+        latest: dict[_Trait, Decision] = {}
+        rests = dict.fromkeys(self._list_queries(), range(newest, checked, -1))
+        stop_s, resume_at = time.monotonic() + SCAN_S, newest
+        while resume_at and (resume_at == newest or time.monotonic() < stop_s):
+            query = max(rests, key=lambda it: rests[it].start if rests[it] else 0)
+            decisions, rests[query] = await self._engine.read(partial(_search, query, rests[query]))
+            for decision in decisions:
+                if self._counts(payment := decision.transaction):
+                    for trait in self._traits_of(payment, is_recent=decision.decided_at_us >= self._since_us):
+                        if trait not in latest or latest[trait].sequence < decision.sequence:
+                            latest[trait] = decision
+            resume_at = max(rest.start if rest else 0 for rest in rests.values())
+        earlier: dict[int, Decision] = {}
+        for position, traits, due in self._list_rows() if latest else ():
+            for trait in filter(latest.__contains__, traits):
+                if trait[0] != "memo" or self._day_of(latest[trait]).isoformat() >= due:
+                    earlier.setdefault(position, latest[trait])
+        for page in pages(list(earlier)):
+            for position in await _find_decided(self._engine, self._user, self._request.name, page):
+                del earlier[position]
+        return Repeats(earlier, resume_at)
 
-    def forget(self, user: str, name: str) -> None:
-        """Forget a file that has been refused, or has to wait."""
-        self._by_user.get(user, {}).pop(name, None)
+    def _counts(self, payment: Transaction) -> bool:
+        is_of_user = payment.payer == self._user and payment.kind is Kind.PAYMENT
+        return is_of_user and not payment.payment_id.startswith(self._own_prefix)
 
-    def _forget_old(self) -> None:
-        now_s = clock.now_s()
-        for user, starts in list(self._by_user.items()):
-            for name in [name for name, start in starts.items() if not 0 <= now_s - start.at_s < HEAD_START_S]:
-                del starts[name]
-            if not starts:
-                del self._by_user[user]
+    def _list_rows(self) -> Iterator[tuple[int, list[_Trait], str]]:
+        """Yield each row's position, its traits, and its execution date."""
+        pairs = zip_longest(self._request.payment_hashes, self._request.rows)
+        for position, (digest, row) in enumerate(pairs, self._request.first_position):
+            traits = [("id", digest, 0)] if digest else []
+            if row is not None:
+                transfer, memo = row.transfer_hash, row.memo_hash
+                traits += (
+                    [("id and memo", digest, memo), ("no id", transfer, 0)] if digest else [("any", transfer, 0)]
+                )
+                if row.execution_date:
+                    traits.append(("memo", transfer, memo))
+            yield position, traits, "" if row is None else row.execution_date
 
+    def _traits_of(self, payment: Transaction, *, is_recent: bool) -> Iterator[_Trait]:
+        payee = f"{payment.payee}@{payment.payee_bank}"
+        transfer = hash_transfer(payee, payment.amount_minor)
+        if self._transfers and transfer not in self._transfers:
+            return
+        memo, has_id = hash_memo(payment.memo, payment.creditor_reference), is_end_to_end_id(payment.end_to_end_id)
+        if is_recent:
+            yield from (("any", transfer, 0), ("memo", transfer, memo))
+            if not has_id:
+                yield "no id", transfer, 0
+        for spelling in _spellings(payment.end_to_end_id, _PADDED_DIGITS_MAX) if has_id else ():
+            if (digest := hash_payment(payee, payment.amount_minor, spelling)) in self._digests:
+                yield "id and memo", digest, memo
+                if is_recent:
+                    yield "id", digest, 0
 
-async def find_repeats(
-    engine: PaymentEngine, user: str, request: pb.RegisterFileRequest, since_us: int
-) -> Repeats:
-    """Compare a request's rows with the user's payments since ``since_us``, for as long as one call may search.
+    def _list_queries(self) -> list[terms.Query]:
+        """Return the searches that together find every payment that a row can repeat."""
+        user = self._user
 
-    A row that has its own outcome is no repeat, because sending that row again pays nothing.
-    """
-    query, hashes = _recent_payments(user, request, since_us), set(request.payment_hashes) - {0}
-    ids = set(request.end_to_end_ids)  # A large file does not state them.
-    own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
-    paid: dict[int, Decision] = {}
-    resume_at, stop_s = request.resume_at, time.monotonic() + SCAN_S
+        def select(clause: terms.Clause) -> terms.Query:
+            return terms.user_query(user, clause, lambda it: it.is_committed and it.kind is Kind.PAYMENT)
 
-    async def read_step(state: ReadState) -> Found:
-        newest = min(resume_at or state.last_sequence, state.last_sequence)
-        return await search(state.store, query, range(newest, 0, -1), _STEP_ROWS)
+        every = select(terms.by_payers([user]))
+        recent = replace(every, decided_from_us=self._since_us)
+        if not (self._digests and self._request.rows):
+            return [recent]
+        ids = {spelling for text in self._request.end_to_end_ids for spelling in _spellings(text, _ID_LENGTH_MAX)}
+        if not 0 < len(ids) <= _LOOKUPS_MAX:
+            return [every]
+        return [recent, select(tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in ids)))]
 
-    while True:
-        decisions, rest = await engine.read(read_step)
-        for decision in decisions:
-            payment = decision.transaction
-            if payment.payer != user or payment.payment_id.startswith(own_prefix):
-                continue
-            payee = f"{payment.payee}@{payment.payee_bank}"
-            spellings = _spellings(payment.end_to_end_id, _PADDED_DIGITS_MAX)
-            for spelling in spellings & ids if ids else spellings:
-                if (digest := hash_payment(payee, payment.amount_minor, spelling)) in hashes:
-                    paid.setdefault(digest, decision)
-        resume_at = rest.start if rest else 0
-        if not resume_at or time.monotonic() >= stop_s:
-            break
-    if not paid:
-        return Repeats({}, resume_at)
-    rows = enumerate(request.payment_hashes, request.first_position)
-    earlier = {position: paid[digest] for position, digest in rows if digest in paid}
-    for position in await _find_decided(engine, user, request.name, list(earlier)):
-        del earlier[position]
-    return Repeats(earlier, resume_at)
+    def _day_of(self, decision: Decision) -> date:
+        return datetime.fromtimestamp(decision.decided_at_us // 1_000_000, self._time_zone).date()
 
 
 def row_key(user: str, name: str, position: int) -> IdempotencyKey:
@@ -138,8 +169,16 @@ def row_key(user: str, name: str, position: int) -> IdempotencyKey:
     return parse_payment_id(file_payment_id(user, name, position)), user
 
 
+async def has_unpaid(engine: PaymentEngine, user: str, name: str, positions: Iterable[int]) -> bool:
+    """Return whether any of these rows of a file has no outcome. The last rows are paid last."""
+    for page in pages(sorted(positions, reverse=True)):
+        if len(await _find_decided(engine, user, name, page)) < len(page):
+            return True
+    return False
+
+
 def _spellings(end_to_end_id: str, width_max: int) -> set[str]:
-    """Return an ID as a spreadsheet may save it, in which 7, 007 and 7.0 are one number. Rows arrive as hashes."""
+    """Return an ID as a spreadsheet may save it, in which 7, 007 and 7.0 are one number."""
     if not (number := _WHOLE_NUMBER.fullmatch(end_to_end_id)):
         return {end_to_end_id}
     digits = number[1].lstrip("0") or "0"
@@ -147,25 +186,12 @@ def _spellings(end_to_end_id: str, width_max: int) -> set[str]:
     return {end_to_end_id, *padded, *(digits + decimals for decimals in ZERO_DECIMALS)}
 
 
-def _recent_payments(user: str, request: pb.RegisterFileRequest, since_us: int) -> terms.Query:
-    ids = {spelling for text in request.end_to_end_ids for spelling in _spellings(text, _ID_LENGTH_MAX)}
-    if len(ids) > _LOOKUPS_MAX:
-        ids = set()
-    by_ids = tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in ids))
-    query = terms.user_query(
-        user, by_ids or terms.by_payers([user]), lambda it: it.is_committed and it.kind is Kind.PAYMENT
-    )
-    return replace(query, decided_from_us=since_us)
+async def _search(query: terms.Query, sequences: range, state: ReadState) -> Found:
+    newest = min(sequences.start, state.last_sequence)
+    return await search(state.store, query, range(newest, sequences.stop, -1), _STEP_ROWS)
 
 
 async def _find_decided(engine: PaymentEngine, user: str, name: str, positions: list[int]) -> list[int]:
-    """Return those of the positions whose rows have an outcome."""
-    decided: list[int] = []
-    for page in pages(positions):
-        keys = {row_key(user, name, position): position for position in page}
-        decided += [keys[key] for key in await engine.read(partial(_load_decisions, set(keys)))]
-    return decided
-
-
-async def _load_decisions(keys: set[IdempotencyKey], state: ReadState) -> dict[IdempotencyKey, Decision]:
-    return await state.store.load_decisions(keys)
+    """Return those of a page of positions whose rows have an outcome."""
+    keys = {row_key(user, name, position): position for position in positions}
+    return [keys[key] for key in await engine.read(lambda state: state.store.load_decisions(set(keys)))]

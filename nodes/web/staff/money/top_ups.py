@@ -178,12 +178,17 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     for row in file.rows:
         row.is_cash = "is_cash" in form
     batch.rows.extend(file.rows)
-    query = funding_pb2.PreviewBatchRequest(batch=batch)
-    preview = await session.call(console, query, timeout_s)
+    # The tick is still in the form when the operator chooses another file, so it names the list that it confirms.
+    listed = digest_of(batch)
+    batch.rows_are_new = form.get("rows_are_new") == listed
+    preview = await session.call(console, funding_pb2.PreviewBatchRequest(batch=batch), timeout_s)
     results = preview.results
+    has_doubts = any(result.error_code == funding_pb2.FUNDING_ERROR_POSSIBLE_REPEAT for result in results)
+    question = {"listed": listed, "rows_are_new": batch.rows_are_new, "has_doubts": has_doubts}
     if errors := [(result.row.line, result.error) for result in results if result.error]:
-        return page(request, "top_ups_list.html.j2", 400, errors=errors, **upload.context())
-    order = funding_pb2.RunBatchRequest(batch=funding_pb2.FundingBatch(kind=batch.kind, key=batch.key))
+        return page(request, "top_ups_list.html.j2", 400, errors=errors, **question, **upload.context())
+    order = funding_pb2.RunBatchRequest(batch=batch)
+    del order.batch.rows[:]
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
     order.whole_balance_accounts.extend(row.account for row in file.rows if not row.amount_minor)
     if is_done := form.get("previewed") == digest_of(order):
@@ -195,4 +200,4 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
         "warnings": [*file.warnings, *preview.warnings],
     }
     context |= {"is_done": is_done, "digest": digest_of(order), "is_outdated": "previewed" in form and not is_done}
-    return page(request, "top_ups_list.html.j2", 200, **context, **upload.context(), **WORDS)
+    return page(request, "top_ups_list.html.j2", 200, **context, **question, **upload.context(), **WORDS)

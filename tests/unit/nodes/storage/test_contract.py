@@ -477,26 +477,16 @@ async def test_sessions_are_created_and_removed(gateway):
     assert await store.sessions() == [c, a]
 
 
-async def test_duplicate_files_have_the_same_user_and_payments_and_no_other_dates(gateway):
+async def test_an_equal_file_has_the_same_user_and_either_the_bytes_or_the_payments_and_no_other_dates(gateway):
     dated = replace(FILE, name="dated", payments_sha256=b"p", dates_sha256=b"d", registered_at_us=10)
-    undated = replace(dated, name="undated", dates_sha256=b"", registered_at_us=11)
-    later = replace(dated, name="later", dates_sha256=b"e", registered_at_us=12)
-    others = FILE, replace(dated, user="bob"), replace(dated, name="other", payments_sha256=b"q")
-    await gateway.store.commit(GatewayChanges(files=[dated, undated, later, *others]))
-    find = (await gateway.restart()).find_duplicate_files
-    assert await find(dated, 10, 9) == [undated, dated]
-    assert await find(dated, 11, 9) == [undated]
-    assert await find(undated, 0, 2) == [later, undated]
-
-
-async def test_identical_files_have_the_same_user_and_bytes(gateway):
-    first = replace(FILE, name="first", payments_sha256=b"p", registered_at_us=10)
-    second = replace(first, name="second", payments_sha256=b"q", registered_at_us=11)
-    others = replace(first, user="bob"), replace(first, name="other", sha256=b"o" * 32)
-    await gateway.store.commit(GatewayChanges(files=[first, second, *others]))
-    find = (await gateway.restart()).find_identical_files
-    assert await find(first, 10, 9) == [second, first]
-    assert await find(first, 11, 9) == await find(first, 10, 1) == [second]
+    later = replace(dated, name="later", sha256=b"l" * 32, dates_sha256=b"e", registered_at_us=12, is_forced=True)
+    await gateway.store.commit(
+        GatewayChanges(files=[dated, later, replace(dated, user="bob", registered_at_us=13)])
+    )
+    find, new = (await gateway.restart()).find_equal_file, replace(dated, sha256=b"n" * 32)
+    assert await find(new, 10) == await find(replace(dated, payments_sha256=b"q"), 10) == dated
+    assert await find(new, 11) is await find(replace(new, payments_sha256=b"q"), 0) is None
+    assert await find(replace(new, dates_sha256=b""), 0) == later
 
 
 async def test_a_subject_is_found_at_its_own_provider_and_a_bank_lists_only_its_customers(gateway):

@@ -107,6 +107,7 @@ def funding_file(kind):
         "file": ("", f"kind: TRANSACTION_KIND_{kind}"),
         "--id": ("--id may", f'key: "{payment_id_from_key("may")}"'),
         "--cash": ("--cash", "is_cash: true"),
+        "--rows-are-new": ("--rows-are-new", "rows_are_new: true"),
         "--encoding": (f"=latin.csv {rest} --encoding windows-1252", 'reason: "Müsli"'),
         "--ignore-column": (f"=phones.csv {rest} --ignore-column phone", "amount_minor: 800"),
     }

@@ -16,6 +16,7 @@ EXAMPLES = {
         {
             "batch.kind": TRANSACTION_KIND_WITHDRAWAL,
             "batch.key": "june",
+            "batch.rows_are_new": True,
             "batch.rows.is_cash": True,
             "batch.rows.account": "bob@ICICI",
             "batch.rows.amount_minor": 6,

@@ -10,50 +10,11 @@ import pytest
 
 from interbank.payment_files import file_payment_id
 from interbank.v1.file_pb2 import ResolveAccountsRequest
-from nodes.core.history.records import RegisteredFile
 from nodes.core.users.registry import Bank
-from nodes.core.validation import parse_payment_id
-from nodes.gateway.services.payments.files import FileService, find_duplicate
+from nodes.gateway.services.payments.files import FileService
 from nodes.rpc.errors import RpcError
 from tests.support.gateway.administered import BANKS, entry
 from tests.support.gateway.calling import assert_fields, payment
-
-HOUR_US = 3600 * 10**6
-
-
-@pytest.mark.parametrize(
-    ("history", "count", "duplicate"),
-    [
-        ({71: "paid paid"}, 2, "71"),
-        ({73: "paid paid"}, 2, None),
-        ({1: "declined declined"}, 2, None),
-        ({1: "declined paid"}, 2, "1"),
-        ({1: "declined"}, 2, "1"),
-        ({1: "declined", 2: "paid"}, 1, "2"),
-        ({1: "paid"}, 0, "1"),
-        (dict.fromkeys(range(30), "declined") | {30: "paid"}, 1, "20"),
-    ],
-)
-async def test_a_file_counts_for_three_days_unless_all_its_payments_were_declined(history, count, duplicate):
-    """``history`` has the outcomes of each earlier file, which is named by its age in hours."""
-    files = [RegisteredFile("alice", str(age), b"", registered_at_us=-age * HOUR_US) for age in history]
-    outcomes = {
-        (parse_payment_id(file_payment_id("alice", str(age), position)), "alice"): outcome
-        for age, words in history.items()
-        for position, outcome in enumerate(words.split())
-    }
-
-    class Store:
-        async def find_duplicate_files(self, _, since_us, limit):
-            return [each for each in files if each.registered_at_us >= since_us][:limit]
-
-        find_identical_files = find_duplicate_files
-
-        async def load_decisions(self, keys):
-            return {key: SimpleNamespace(is_committed=outcomes[key] == "paid") for key in keys if key in outcomes}
-
-    found = await find_duplicate(Store(), RegisteredFile("alice", "new", b""), count)
-    assert (found and found.name) == duplicate
 
 
 async def register(services, user, name, content=b"c", payments=b"p", **options):
@@ -83,6 +44,14 @@ async def test_a_name_keeps_its_content_and_the_same_payments_need_force_under_a
         ("bob", "b", {"content": b"x", "dates_sha256": b"2" * 32}, "new"),
     ]:
         assert await register(services, user, name, **options) == expected, (user, name, options)
+
+
+@pytest.mark.parametrize(("limit_minor", "answer"), [(1, "new"), (5, "force")])
+async def test_without_its_rows_a_file_can_be_repeated_only_if_it_was_declined(services, limit_minor, answer):
+    await services.gateway.change("alice", limits={"per_payment_minor": limit_minor})
+    await register(services, "alice", "a")
+    await services.call("alice", "Pay", **payment(payment_id=file_payment_id("alice", "a", 0)))
+    assert await register(services, "alice", "b") == answer
 
 
 async def test_of_concurrent_registrations_of_the_same_payments_one_succeeds_and_outlasts_a_restart(services):

@@ -227,6 +227,53 @@ async def test_lost_row_ids_are_found_behind_newer_deposits_but_not_for_another_
     assert office.hdfc.gains() == [8, 10]
 
 
+def allowance(key, *row_ids, reason="why", rows_are_new=False):
+    request = listing(*[(BOB, 5)] * len(row_ids), key=key)
+    request.batch.rows_are_new = rows_are_new
+    for row, row_id in zip(request.batch.rows, row_ids, strict=True):
+        row.row_id, row.reason = row_id, reason
+    return request
+
+
+@pytest.mark.parametrize(
+    ("key", "row_ids", "reason", "is_doubted"),
+    [
+        ("january", ["Jan 27"], "why", True),
+        ("january", ["46388"], "another", True),
+        ("february", ["Jan 27"], "why", True),
+        ("february", ["01.01.2027"], "why", True),
+        ("february", ["2027-02"], "why", False),
+        ("february", ["Feb 27"], "another", False),
+        ("january", ["2027-01", "2027-02"], "why", False),
+    ],
+)
+async def test_a_row_whose_id_may_have_changed_needs_a_confirmation(
+    desk, office, key, row_ids, reason, is_doubted
+):
+    await desk.call(OPERATOR, "RunBatch", allowance("january", "2027-01"))
+    again = allowance(key, *row_ids, reason=reason)
+    preview = await desk.call(desk.dave, "PreviewBatch", batch=again.batch)
+    assert preview.results[-1].error_code == funding_pb2.FUNDING_ERROR_POSSIBLE_REPEAT * is_doubted
+    if is_doubted:
+        with pytest.raises(FailedPrecondition):
+            await desk.call(OPERATOR, "RunBatch", again)
+        assert office.hdfc.gains() == [0, 5]
+    again.batch.rows_are_new = is_doubted
+    await office.accept(await desk.propose("RunBatch", again))
+    assert office.hdfc.gains() == [0, 10]
+
+
+async def test_a_row_of_an_unknown_batch_is_doubted_only_until_an_equal_one_has_followed(desk, office):
+    funder = Funder(desk.gateway.engine, desk.gateway.submitter, "INR")
+    set_caller(OPERATOR)
+    await funder.order(Kind.DEPOSIT, [Row(BOB, 5, "why", "2027-01")], "root")
+    with pytest.raises(FailedPrecondition):
+        await desk.call(OPERATOR, "RunBatch", allowance("february", "2027-02"))
+    await desk.call(OPERATOR, "RunBatch", allowance("february", "2027-02", rows_are_new=True))
+    await desk.call(OPERATOR, "RunBatch", allowance("march", "2027-03"))
+    assert office.hdfc.gains() == [0, 15]
+
+
 async def import_of(desk, *entries):
     await desk.gateway.engine.query(give_iban)
     statement = bank_statement_pb2.BankStatement(**statement_of(*entries))
