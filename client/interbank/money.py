@@ -38,12 +38,13 @@ Codes that have no minor unit, such as XAU for gold, are not included.
 _SYMBOLS = {"INR": "₹", "USD": "$", "EUR": "€", "GBP": "£", "JPY": "¥"}
 """Other currencies are shown with their code."""
 _LOCAL_SYMBOLS = {
-    **dict.fromkeys(["ARS", "AUD", "CAD", "CLP", "COP", "HKD", "MXN", "NZD", "SGD", "TWD"], "$"),
+    **dict.fromkeys(["ARS", "AUD", "CAD", "CLP", "COP", "HKD", "MXN", "NZD", "SGD"], "$"),
     **dict.fromkeys(["INR", "LKR", "NPR", "PKR"], "Rs. Rs ₨"),
     **dict.fromkeys(["DKK", "ISK", "NOK", "SEK"], "kr. kr"),
     **{"BDT": "৳", "BRL": "R$", "CNY": "¥ ￥ 元", "CZK": "Kč", "HUF": "Ft", "IDR": "Rp", "ILS": "₪"},
     **{"JPY": "￥ 円", "KRW": "₩ 원", "MYR": "RM", "NGN": "₦", "PHP": "₱", "PLN": "zł", "RUB": "₽"},
-    **{"THB": "฿", "TRY": "₺", "UAH": "₴", "USD": "US$", "VND": "₫", "ZAR": "R"},
+    **{"CHF": "Fr. Fr SFr.", "EUR": "Euro", "KES": "Ksh", "PEN": "S/", "RON": "lei", "TWD": "$ NT$"},
+    **{"THB": "฿", "TRY": "₺ TL", "UAH": "₴", "USD": "US$", "VND": "₫", "ZAR": "R"},
 }
 """Further symbols that may be typed, separated by spaces."""
 _LAKH_CURRENCIES = frozenset({"BDT", "BTN", "INR", "NPR"})

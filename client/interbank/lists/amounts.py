@@ -28,14 +28,7 @@ class Amounts:
     def read(self, line: int, cell: str, currency: str) -> int:
         """Return the amount in a cell, in minor units. Raises ValueError."""
         if isinstance(cell, TypedCell):
-            if cell.number is None:
-                raise ValueError(f"{quote(cell)} is {cell.kind}, and not an amount: enter it as a number")
-            if cell.unit and cell.unit.lower() not in own_units(currency):
-                raise ValueError(
-                    f"{quote(cell)} is shown in the currency {quote(cell.unit)}: enter the amount in {currency},"
-                    " and change the cell's format"
-                )
-            return read_amount(cell, currency) if cell.number < 0 else parse_amount(cell.number, currency)
+            return _read_number(cell, currency)
         text, decimal_mark = cell, "."
         if len(cell) <= _TEXT_MAX and (parts := _LAST_MARK.fullmatch(cell)):
             text, decimal_mark = self._interpret(line, parts, EXPONENTS[currency])
@@ -79,3 +72,23 @@ class Amounts:
                 continue
             advice = "write all amounts in the same format, and without a thousands separator"
             yield line, f"{quote(text)} is ambiguous, because {cause}; {advice}"
+
+
+def _read_number(cell: TypedCell, currency: str) -> int:
+    subject = f"{quote(cell)} in the cell {cell.place}"
+    if cell.number is None:
+        raise ValueError(
+            f"{subject} is {cell.kind}, and not an amount: enter a number, and show all of its digits"
+        )
+    if cell.unit and not _is_own_unit(cell.unit.lower(), currency):
+        raise ValueError(
+            f"{subject} is shown with {quote(cell.unit)}, which is not the currency {currency}: enter the amount"
+            f" in {currency}, and change the cell's format"
+        )
+    return read_amount(cell, currency) if cell.number < 0 else parse_amount(cell.number, currency)
+
+
+def _is_own_unit(unit: str, currency: str) -> bool:
+    own = own_units(currency)
+    # A symbol can follow its country, as in CA$.
+    return unit in own or (unit[-1] in own and currency.lower().startswith(unit[:-1]))

@@ -16,6 +16,16 @@ class Row(NamedTuple):
     cells: list[str]
 
 
+class Area(NamedTuple):
+    """The rows and the columns of cells that are merged into one, counted from 1."""
+
+    lines: range
+    columns: range
+
+    def __str__(self) -> str:
+        return f"{name_cell(self.lines[0], self.columns[0])}:{name_cell(self.lines[-1], self.columns[-1])}"
+
+
 class Layout(NamedTuple):
     """The columns of one kind of list, and its limit. The first required column says whose row it is."""
 
@@ -55,12 +65,14 @@ class TypedCell(str):
     number: Decimal | None
     """Its value, if that can be an amount."""
     unit: str
-    """The code or the symbol of the currency in which it is shown, if any."""
+    """The text that is shown beside the number, such as the symbol of a currency."""
+    place: str
+    """The cell's name, such as ``B7``."""
 
-    def __new__(cls, text: str, kind: str, number: Decimal | None = None, unit: str = "") -> TypedCell:
+    def __new__(cls, text: str, place: str, kind: str, number: Decimal | None = None, unit: str = "") -> TypedCell:
         """Return a cell that otherwise acts as ``text``."""
         cell = super().__new__(cls, text)
-        cell.kind, cell.number, cell.unit = kind, number, unit
+        cell.place, cell.kind, cell.number, cell.unit = place, kind, number, unit
         return cell
 
 

@@ -4,11 +4,12 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from struct import unpack, unpack_from
 
-from interbank.lists.survey import Survey, classify_format, missing_value, password_needed, unknown_format
+from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN
+from interbank.lists.survey import Survey, missing_value, password_needed, unknown_format
 
 _BEGIN, _PASSWORD, _FORMAT, _STYLE, _DIMENSIONS, _SEVERAL_NUMBERS = 0x809, 0x2F, 0x41E, 0xE0, 0x200, 0xBD
 _FORMULA, _NUMBERS, _OTHER_VALUES = 0x6, (0x203, 0x27E), (0xFD, 0x204, 0xD6, 0x205)
-_LAST_CALCULATION, _ROW, _IS_HIDDEN = 0x1C1, 0x208, 0x20
+_LAST_CALCULATION, _ROW, _IS_HIDDEN, _COLUMNS, _SHEET = 0x1C1, 0x208, 0x20, 0x7D, 0x85
 _SHEET_CELLS_MAX = 65_536 * 257
 _LAST_SECTOR = 0xFFFFFFFA
 _SMALL_STREAM_BYTES, _SMALL_SECTOR_BYTES, _ENTRY_BYTES = 4096, 64, 128
@@ -30,7 +31,7 @@ class _Book:
 
     def __init__(self, survey: Survey) -> None:
         self._survey = survey
-        self._codes: dict[int, str] = {}
+        self._codes = dict(BUILT_IN_CODES)
         self._formats: list[str] = []
         self._hidden_rows: set[int] = set()
         self._is_calculated = False
@@ -56,9 +57,15 @@ class _Book:
         if kind == _FORMAT:
             self._codes[unpack_from("<H", data)[0]] = data[5:].decode("utf-16-le" if data[4] & 1 else "latin-1")
         elif kind == _STYLE:
-            self._formats.append(classify_format(unpack_from("<H", data, 2)[0], self._codes))
+            self._formats.append(self._codes.get(unpack_from("<H", data, 2)[0], UNKNOWN))
         elif kind == _ROW and data[12] & _IS_HIDDEN:
             self._hidden_rows.add(unpack_from("<H", data)[0])
+        elif kind == _COLUMNS:
+            first, last, width, _, flags = unpack_from("<5H", data)
+            if flags & 1 or not width:
+                self._survey.hide_columns(first + 1, last + 1)
+        elif kind == _SHEET:
+            self._survey.list_sheet(data[:4])
         elif kind == _LAST_CALCULATION:
             self._is_calculated = any(data[4:])
         elif kind == _DIMENSIONS and len(data) == 14:  # The library reserves memory for what this record claims.

@@ -7,17 +7,15 @@ from functools import lru_cache
 from xml.parsers import expat
 from zipfile import ZipFile, ZipInfo
 
-from interbank.lists.survey import (
-    PERCENT,
-    Survey,
-    classify_format,
-    classify_shown,
-    missing_value,
-    password_needed,
-    unknown_format,
-)
+from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN, infer_code
+from interbank.lists.rows import Area, ListError, name_cell
+from interbank.lists.survey import Survey, missing_value, password_needed, unknown_format
 
 _Attributes = dict[str, str]
+_COMMENT = "office:annotation"
+_ATTACHMENTS = _COMMENT, "draw:", "dr3d:"
+_DEPTH_MAX = 100
+"""A parser needs memory for each open element. Spreadsheets nest about ten."""
 
 
 def survey_archive(content: bytes, survey: Survey) -> None:
@@ -41,16 +39,29 @@ def _parse(
     archive: ZipFile,
     part: ZipInfo | None,
     start: Callable[[str, _Attributes], None],
-    end: Callable[[str], None] | None = None,
+    end: Callable[[str], None] = lambda _: None,
     add_text: Callable[[str], None] | None = None,
 ) -> None:
+    depth = 0
+
+    def enter(tag: str, attributes: _Attributes) -> None:
+        nonlocal depth
+        if (depth := depth + 1) > _DEPTH_MAX:
+            raise unknown_format()
+        start(tag, attributes)
+
+    def leave(tag: str) -> None:
+        nonlocal depth
+        depth -= 1
+        end(tag)
+
     def refuse_doctype(*_: object) -> None:
         raise unknown_format()
 
     if part:
         parser = expat.ParserCreate()
         parser.buffer_text, parser.StartDoctypeDeclHandler = True, refuse_doctype
-        parser.StartElementHandler, parser.EndElementHandler, parser.CharacterDataHandler = start, end, add_text
+        parser.StartElementHandler, parser.EndElementHandler, parser.CharacterDataHandler = enter, leave, add_text
         with archive.open(part) as stream:
             while chunk := stream.read(2**16):
                 parser.Parse(chunk)
@@ -62,10 +73,10 @@ def _without_prefix(tag: str) -> str:
 
 
 def _survey_xlsx(archive: ZipFile, parts: dict[str, ZipInfo], survey: Survey) -> None:
-    book = _XlsxBook()
+    book = _XlsxBook(survey)
     _parse(archive, parts["xl/workbook.xml"], book.start)
     _parse(archive, parts.get("xl/styles.xml"), book.start)
-    formats = {str(style): classify_format(it, book.format_codes) for style, it in enumerate(book.format_ids)}
+    formats = {str(style): book.format_codes.get(it, UNKNOWN) for style, it in enumerate(book.format_ids)}
     for name, part in parts.items():
         if "sheet" in name and name.endswith(".xml"):
             sheet = _XlsxSheet(survey, book, formats)
@@ -77,8 +88,9 @@ def _survey_xlsx(archive: ZipFile, parts: dict[str, ZipInfo], survey: Survey) ->
 class _XlsxBook:
     """What the sheets of an .xlsx file share."""
 
-    def __init__(self) -> None:
-        self.format_codes: dict[int, str] = {}
+    def __init__(self, survey: Survey) -> None:
+        self._survey = survey
+        self.format_codes = dict(BUILT_IN_CODES)
         self.format_ids: list[int] = []
         """The number format of each style."""
         self.is_calculated = True
@@ -97,6 +109,8 @@ class _XlsxBook:
                 self.format_codes[int(attributes["numFmtId"])] = attributes["formatCode"]
             case "xf" if self._section == "cellXfs":
                 self.format_ids.append(int(attributes.get("numFmtId", 0)))
+            case "sheet":
+                self._survey.list_sheet(next((it for name, it in attributes.items() if name.endswith(":id")), ""))
             case "calcPr":
                 self.is_calculated = attributes.get("fullCalcOnLoad") not in ("1", "true")
 
@@ -126,7 +140,9 @@ class _XlsxSheet:
             self._has_value = True
         elif tag == "row":
             self._row, self._column = int(attributes.get("r", self._row + 1)), 0
-            self._is_hidden = attributes.get("hidden") in ("1", "true")
+            self._is_hidden = _is_hidden(attributes, "ht")
+        elif tag == "col" and _is_hidden(attributes, "width"):
+            self._survey.hide_columns(int(attributes["min"]), int(attributes["max"]))
         elif tag == "f":
             self._has_formula = True
 
@@ -152,6 +168,10 @@ class _XlsxSheet:
                 self._book.text_uses[int(value)] += 1
 
 
+def _is_hidden(attributes: _Attributes, size: str) -> bool:
+    return attributes.get("hidden") in ("1", "true") or float(attributes.get(size) or 1) == 0
+
+
 @lru_cache(maxsize=256)
 def _column_number(letters: str) -> int:
     if not (letters.isascii() and letters.isalpha() and len(letters) <= 4):
@@ -172,37 +192,55 @@ class _OdsSheets:
         self._rows = self._columns = range(1, 1)
         self._cell: _Attributes = {}
         self._filled: list[tuple[range, str, bool]] = []
-        self._shown, self._has_paragraph, self._is_in_comment = "", False, False
+        self._shown, self._has_paragraph = "", False
         self._text_length, self._is_hidden = 0, False
+        self._attachments: list[str] = []
+        """The comments and the drawings in which the parser is. Their text is not the cell's."""
+        self._has_text_box = False
+        self._merged: list[Area] = []
 
     def start(self, tag: str, attributes: _Attributes) -> None:
-        if tag in self._CELLS:
-            self._cell, self._shown, self._has_paragraph = attributes, "", False
-            self._columns = _following(self._columns, attributes.get("table:number-columns-repeated", "1"))
-        elif tag == "text:p":
-            self._has_paragraph = True
-        elif tag == "table:table-row":
-            self._rows = _following(self._rows, attributes.get("table:number-rows-repeated", "1"))
-            self._columns = range(1, 1)
-            self._is_hidden = attributes.get("table:visibility", "visible") != "visible"
+        if tag.startswith(_ATTACHMENTS):
+            self._attachments.append(tag)
         elif tag == "text:s":
             self._count_text(int(attributes.get("text:c", 1)))
-        elif tag == "office:annotation":
-            self._is_in_comment = True
+        elif tag == "text:p":
+            self._has_paragraph |= not self._attachments
+        elif tag in self._CELLS:
+            self._cell, self._shown, self._has_paragraph, self._has_text_box = attributes, "", False, False
+            self._columns = _following(self._columns, attributes.get("table:number-columns-repeated", "1"))
+        elif tag.startswith("table:table"):
+            self._start_table_part(tag, attributes)
+
+    def _start_table_part(self, tag: str, attributes: _Attributes) -> None:
+        is_hidden = attributes.get("table:visibility", "visible") != "visible"
+        if tag == "table:table-row":
+            self._rows = _following(self._rows, attributes.get("table:number-rows-repeated", "1"))
+            self._columns, self._is_hidden = range(1, 1), is_hidden
+        elif tag == "table:table-column":
+            self._columns = _following(self._columns, attributes.get("table:number-columns-repeated", "1"))
+            if is_hidden:
+                self._survey.hide_columns(self._columns[0], self._columns[-1])
         elif tag == "table:table":
+            if self._attachments:  # The library would mix its rows with the sheet's.
+                raise unknown_format()
+            self._survey.list_sheet(name := attributes.get("table:name", ""))
             self._survey.start_sheet()
-            self._rows = range(1, 1)
+            self._rows = self._columns = range(1, 1)
+            self._merged = self._survey.merged[name] = []
 
     def add_text(self, text: str) -> None:
-        if self._has_paragraph and not self._is_in_comment:
+        if self._attachments:
+            self._has_text_box |= self._attachments[0] != _COMMENT and not text.isspace()
+        elif self._has_paragraph:
             self._shown += text
 
     def end(self, tag: str) -> None:
-        if tag in self._CELLS:
+        if tag.startswith(_ATTACHMENTS):
+            self._attachments.pop()
+        elif tag in self._CELLS:
             self._end_cell()
             self._has_paragraph = False
-        elif tag == "office:annotation":
-            self._is_in_comment = self._has_paragraph = False
         elif tag == "table:table-row" and self._filled:
             for row in self._rows:
                 for columns, number_format, is_filled in self._filled:
@@ -217,14 +255,23 @@ class _OdsSheets:
         kind, value = cell.get("office:value-type"), cell.get("office:value")
         if "table:formula" in cell and not (self._has_paragraph or any(name.endswith("value") for name in cell)):
             raise missing_value(self._rows.start, self._columns.start)
+        height, width = (int(cell.get(f"table:number-{side}-spanned", 1)) for side in ("rows", "columns"))
+        if height > 1 or width > 1:
+            rows, columns = self._rows, self._columns
+            self._merged.append(
+                Area(range(rows.start, rows[-1] + height), range(columns.start, columns[-1] + width))
+            )
         if not (kind or value):
             return
+        if self._has_text_box and kind == "string":  # The library would join the two texts.
+            place = name_cell(self._rows.start, self._columns.start)
+            problem = f"a drawing with text is anchored to the cell {place}: delete it, or anchor it to the page"
+            raise ListError(self._rows.start, problem)
         number_format = ""
         if kind == "percentage":
-            number_format = PERCENT
-        elif value and shown not in ("", value):
-            is_padded = shown.lstrip("0") == value
-            number_format = "0" * len(shown) if is_padded else classify_shown(shown, float(value))
+            number_format = "0%"
+        elif value and shown != value and (shown or self._has_paragraph or "calcext:value-type" in cell):
+            number_format = infer_code(shown, float(value))  # Only a program leaves out what a number looks like.
         self._survey.add_cell(self._rows[-1], self._columns[-1], is_filled=False)  # the far corner of a repetition
         self._count_text(len(shown) + len(cell.get("office:string-value", "")))
         self._filled.append((self._columns, number_format, bool(shown or value)))

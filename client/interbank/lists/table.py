@@ -1,6 +1,7 @@
 """Finds the header of a list, and matches each row with it."""
 
 import re
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
@@ -8,6 +9,7 @@ from interbank.lists.amounts import Amounts
 from interbank.lists.csv_files import CsvFile
 from interbank.lists.rows import (
     HEAD_ROWS_MAX,
+    Area,
     Choices,
     Layout,
     ListError,
@@ -54,7 +56,7 @@ class Table:
 
     def __init__(self, content: bytes, layout: Layout, choices: Choices) -> None:
         self._layout = layout
-        self.separator, self._rows = read_rows(content, layout, choices)
+        self.separator, self._rows, merged = read_rows(content, layout, choices)
         """The separator is empty for a workbook."""
         self.amounts = Amounts(self.separator)
         self.warnings: list[str] = []
@@ -77,6 +79,8 @@ class Table:
             raise WrongLength(self.header_line, "no rows follow the header")
         if surplus := next(islice(self, layout.rows_max, None), None):
             raise too_many_rows(surplus.line, layout.rows_max)
+        if merged:
+            self._refuse_merged(merged)
 
     def __iter__(self) -> Iterator[Row]:
         return islice(self._rows, self._skipped, None)
@@ -111,6 +115,18 @@ class Table:
         if ignored:
             self.warnings.append(f"these columns are ignored: {', '.join(map(quote, ignored))}")
         return columns
+
+    def _refuse_merged(self, merged: Iterable[Area]) -> None:
+        """Refuse merged cells that show one value for several cells of the list, or that cover a cell's value."""
+        lines = [row.line for row in self._rows if row.line >= self.header_line]
+        titled = [number for number, title in enumerate(self.titles, 1) if title]
+        used = [number for number, name in enumerate(self.columns, 1) if name]
+        for area in merged:
+            covered = _first_within(lines, area.lines), _first_within(titled, area.columns)
+            is_one_cell = covered == ([area.lines.start], [area.columns.start])
+            if covered[0] and _first_within(used, area.columns) and not is_one_cell:
+                problem = f"the cells {area} are merged: unmerge them, and check the value of each"
+                raise ListError(covered[0][0], problem)
 
     def _skip_title(self, row: Row) -> None:
         """Accept a row above the header, unless sorting the sheet may have moved one of the list's rows there."""
@@ -175,28 +191,35 @@ class Table:
             )
 
 
+def _first_within(numbers: list[int], span: range) -> list[int]:
+    """Return the first two of the ascending numbers that lie in a span."""
+    start = bisect_left(numbers, span.start)
+    return [number for number in numbers[start : start + 2] if number in span]
+
+
 def is_workbook(content: bytes) -> bool:
     """Return whether a file begins like a workbook. Its name is no evidence, because programs misname files."""
     return content.startswith(_WORKBOOK_SIGNATURES)
 
 
-def read_rows(content: bytes, layout: Layout, choices: Choices) -> tuple[str, Iterable[Row]]:
-    """Return a file's separator, and all its filled rows. Both this and iterating them raise `ListError`."""
+def read_rows(content: bytes, layout: Layout, choices: Choices) -> tuple[str, Iterable[Row], list[Area]]:
+    """Return a file's separator, filled rows and merged cells. This and iterating the rows raise `ListError`."""
     if not is_workbook(content):
         file = CsvFile(content, layout, choices)
-        return file.separator, file
+        return file.separator, file, []
     try:
         from interbank.lists.workbooks import read_workbook  # noqa: PLC0415 - an optional dependency
     except ImportError:
         raise ListError(1, "the file is a workbook; to read it, run: pip install python-calamine") from None
-    return "", read_workbook(content, layout.rows_max)
+    return "", *read_workbook(content, layout.rows_max)
 
 
 def _require_text(cell: str, title: str) -> str:
     """Refuse a cell that may differ from what its author typed, because rows are recognized by their texts."""
     if isinstance(cell, TypedCell):
         raise ValueError(
-            f"the {title} {quote(cell)} is {cell.kind}: format its column as text, and enter it again"
+            f"the {title} {quote(cell)} in the cell {cell.place} is {cell.kind}: format its column as text, and"
+            " enter it again"
         )
     if _FORMULA_ERROR.fullmatch(cell):
         raise ValueError(f"the {title} {quote(cell)} is the error of a formula: correct it in the spreadsheet")

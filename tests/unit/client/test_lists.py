@@ -1,4 +1,4 @@
-"""The reader of lists. LibreOffice Calc has saved the files in the folder `workbooks`."""
+"""The reader of lists. LibreOffice Calc has saved the files in `workbooks`, and xlwt those in `xlwt`."""
 
 import io
 import random
@@ -73,34 +73,118 @@ def several_sheets():
     return content.getvalue()
 
 
-def formatted(number_format):
-    book, content = openpyxl.load_workbook(io.BytesIO(xlsx(HEADER, ["a", 12.5]))), io.BytesIO()
-    book.active["B2"].number_format = number_format
+def changed(change, *rows):
+    book, content = openpyxl.load_workbook(io.BytesIO(xlsx(*rows))), io.BytesIO()
+    change(book.active)
     book.save(content)
     return content.getvalue()
 
 
-@pytest.mark.parametrize(
-    "number_format",
-    [
-        '#,##0.00 "€"',
-        "[$€-407] 0.00;[Red]-0.00",
-        "0.00 [$EUR]",
-        "[$-409]0.00",
-        "_-* #,##0.00\\ _$_-",
-        '0.00 "net"',
-        "0.00 €",
-        'General" €"',
-    ],
-)
-def test_an_amount_may_be_shown_in_its_own_currency(number_format):
-    assert read(formatted(number_format)) == [(2, "a", 1250)]
+def formatted(number_format, value=12.5):
+    return changed(lambda sheet: setattr(sheet["B2"], "number_format", number_format), HEADER, ["a", value])
+
+
+def ods(*rows, columns=""):
+    """Return a workbook whose cells are texts or XML."""
+    cells = ([it if it.startswith("<") else ods_cell(it) for it in row] for row in rows)
+    body = "".join(f"<table:table-row>{''.join(row)}</table:table-row>" for row in cells)
+    source = ZipFile(io.BytesIO(saved("francs.ods"))).read("content.xml")
+    old = re.search(rb"<table:table-column.*</table:table-row>", source)[0]
+    return edited(saved("francs.ods"), "content.xml", old, (columns + body).encode())
+
+
+def ods_cell(shown, value=None, more="", inside="", tag="table:table-cell"):
+    kind = '"string"' if value is None else f'"float" office:value="{value}"'
+    return f"<{tag} office:value-type={kind} {more}>{inside}<text:p>{shown}</text:p></{tag}>"
+
+
+SHOWN_AS_STORED = [
+    ('#,##0.00 "€"', 1250.5, "1.250,50 €", "EUR"),
+    ("[$€-407] 0.00;[Red]-0.00", 12.5, "€ 12,50", "EUR"),
+    ("#,##0.00\\ [$€-40C];[RED]\\-#,##0.00\\ [$€-40C]", 1250.5, "1\u202f250,50\xa0€", "EUR"),
+    ('_-* #,##0.00\\ "€"_-;\\-* #,##0.00\\ "€"_-;_-* "-"??\\ "€"_-;_-@_-', 1250, " 1.250,00 € ", "EUR"),
+    ('_-* #,##0.00\\ "€"_-;\\-* #,##0.00\\ "€"_-;_-* "-"??\\ "€"_-;_-@_-', 0, " - € ", "EUR"),
+    ("_ [$€-x-euro2]\\ * #,##0.00_ ", 12.5, "€ 12.50", "EUR"),
+    ("0.00 [$EUR]", 12.5, "12.50 EUR", "EUR"),
+    ('0.00 "Euro"', 12.5, "12,50 Euro", "EUR"),
+    ("[$-409]0.00", 12.5, "12.50", "EUR"),
+    ("_-* #,##0.00\\ _$_-", 12.5, "12.50", "EUR"),
+    ('General" €"', 12.5, "12,5 €", "EUR"),
+    ("#,##0", 1250, "1.250", "EUR"),
+    ("#\\ ##0.000", 1.25, "1,250", "EUR"),
+    ('_("$"* #,##0.00_);_("$"* \\(#,##0.00\\);_("$"* "-"??_);_(@_)', 1234567.5, "$1,234,567.50", "USD"),
+    ('"CA$"0.00', 12.5, "CA$12.50", "CAD"),
+    ("[$£-809]#,##0.00", 12.5, "£12.50", "GBP"),
+    ('"Fr."\\ #,##0.\\-\\-', 1250, "Fr. 1’250.--", "CHF"),
+    ("#,##0.00\\ [$kr.-406]", 12.5, "12,50 kr.", "DKK"),
+    ("#,##0.00\\ [$zł-415]", 1250.5, "1 250,50 zł", "PLN"),
+    ("[$₹-4009]\\ #,##,##0.00", 125000.5, "₹ 1,25,000.50", "INR"),
+    ("[>=10000000]##\\,##\\,##\\,##0;[>=100000]##\\,##\\,##0;##,##0.00", 125000, "1,25,000", "INR"),
+    ("0.00", 100 - 91.9, "8.10", "EUR"),
+    ("General", 1_000_000 - 999_991.9, "8.1", "EUR"),
+]
+SHOWN_OTHERWISE = [
+    ('0"."00', 1250, "12.50"),
+    ("0\\,00", 1250, "12,50"),
+    ('0 "ct"', 1250, "1250 ct"),
+    ('0 "T€"', 12, "12 T€"),
+    ("0.00,", 12500, "12.50"),
+    ("#,##0,", 12000, "12"),
+    ('0"0"', 12, "120"),
+    ("\\-0.00", 12.5, "-12.50"),
+    ("(0.00)", 12.5, "(12.50)"),
+    ("[<100]0.00;0.00,", 12500, "12.50"),
+    (";;;", 12.5, ""),
+    ("0", 12.5, "13"),
+    ("0.00", 12.345, "12.35"),
+    ("0.00E+00", 1254, "1.25E+03"),
+    ("# ?/?", 12.5, "12 1/2"),
+]
+
+
+@pytest.mark.parametrize(("code", "value", "shown", "currency"), SHOWN_AS_STORED)
+def test_an_amount_may_have_any_usual_format_of_its_currency(code, value, shown, currency):
+    for content in formatted(code, value), ods(HEADER, ["a", ods_cell(shown, value)]):
+        assert read(content, currency) == [(2, "a", round(value * 100))]
+
+
+@pytest.mark.parametrize(("code", "value", "shown"), SHOWN_OTHERWISE)
+def test_an_amount_that_is_shown_as_another_is_refused_with_its_cell(code, value, shown):
+    for content in formatted(code, value), ods(HEADER, ["a", ods_cell(shown, value)]):
+        with pytest.raises(ValueError, match="cell B2"):
+            read(content)
+
+
+def test_an_xls_file_pays_only_what_it_shows():
+    assert read_amounts(saved("xlwt/formats.xls")) == {"number": [810, 125_050], "other": [None] * 5}
+
+
+def merged(area, *rows):
+    """Unlike openpyxl, keep the values that the merged cells cover."""
+    element = f'</sheetData><mergeCells><mergeCell ref="{area}"/></mergeCells>'
+    return edited(xlsx(*rows), SHEET, b"</sheetData>", element.encode())
+
+
+def test_merged_cells_are_harmless_in_a_title_in_an_ignored_column_and_over_an_unused_one():
+    title = ods_cell("May", more='table:number-columns-spanned="2"')
+    for content in merged("A1:B1", ["May"], HEADER, ["a", 1]), ods([title], HEADER, ["a", "1"]):
+        assert read(content) == [(3, "a", 100)]
+    assert read(saved("xlwt/title.xls")) == [(3, "a", 100)]
+    assert len(read(merged("C2:C3", [*HEADER, "team"], ["a", 1, "red"], ["b", 2]), ignored=["team"])) == 2
+    assert read(merged("B2:C2", HEADER, ["a", 1])) == [(2, "a", 100)]
+
+
+def test_a_comment_a_picture_and_an_empty_hidden_column_change_nothing():
+    picture = "<draw:frame><draw:image><text:p/></draw:image></draw:frame>"
+    comment = "<office:annotation><text:p>9</text:p></office:annotation>"
+    row = [ods_cell("a", inside=comment + picture), ods_cell("1.00", 1, inside=TEXT_BOX)]
+    assert read(ods(HEADER, row, columns=COLUMN * 2 + HIDDEN_COLUMN)) == [(2, "a", 100)]
 
 
 @pytest.mark.parametrize("number_format", ['"$"0.00', "[$$-409]0.00", "0.00 [$Kč-405]", "0\\ \\C\\H\\F", '"CA$"0'])
 def test_an_amount_that_is_shown_in_another_currency_is_refused(number_format):
     with pytest.raises(ValueError, match="currency"):
-        read(formatted(number_format))
+        read(formatted(number_format, 12))
 
 
 @each_format
@@ -116,9 +200,8 @@ def test_only_a_format_that_is_known_to_show_a_number_yields_an_amount(number_fo
         read(formatted(number_format))
 
 
-@each_format
-def test_a_converted_date_or_truth_value_is_no_amount_whatever_its_format(suffix):
-    table = Table(saved(f"formats.{suffix}"), LAYOUT, Choices())
+def read_amounts(content):
+    table = Table(content, LAYOUT, Choices())
     amounts = {"number": [], "other": []}
     for row in table:
         kind, cell = row.cells
@@ -126,7 +209,13 @@ def test_a_converted_date_or_truth_value_is_no_amount_whatever_its_format(suffix
             amounts[kind].append(table.amounts.read(row.line, cell, "EUR"))
         except ValueError:
             amounts[kind].append(None)
-    assert amounts == {"number": [125_050] * 8 + [1200, 30], "other": [None] * 5}
+    return amounts
+
+
+@each_format
+def test_a_converted_date_or_truth_value_is_no_amount_whatever_its_format(suffix):
+    numbers = [125_050, None, *[125_050] * 4, None, 125_050, 1200, 30]  # not "1251" or "1250.50 a month"
+    assert read_amounts(saved(f"formats.{suffix}")) == {"number": numbers, "other": [None] * 5}
 
 
 @pytest.mark.parametrize("error", ["#N/A", "#NV", "#REF!", "#WERT!", "#NAME?", "#DIV/0!", "Err:502"])
@@ -153,7 +242,48 @@ def encrypted_xlsx():
 
 
 SHEET, FORMULA = "xl/worksheets/sheet1.xml", xlsx(HEADER, ["a", "=1+1"])
+COLUMN, HIDDEN_COLUMN = "<table:table-column/>", '<table:table-column table:visibility="collapse"/>'
+TEXT_BOX = "<draw:frame><draw:text-box><text:p>9</text:p></draw:text-box></draw:frame>"
+TALL, COVERED = 'table:number-rows-spanned="2"', "table:covered-table-cell"
+
+
+def with_sheets(count):
+    entry = '<sheet name="S{0}" sheetId="{0}" r:id="rId1"/>'
+    entries = "".join(map(entry.format, range(2, count + 1)))
+    return edited(xlsx(HEADER, ["a", 1]), "xl/workbook.xml", b"</sheets>", f"{entries}</sheets>".encode())
+
+
 REFUSALS = {
+    "merged over members": (lambda: merged("B2:B4", HEADER, ["a", 10], ["b"], ["c"]), "B2:B4 are merged"),
+    "merged over a value": (lambda: merged("B2:B3", HEADER, ["a", 10], ["b", 200]), "B2:B3 are merged"),
+    "merged over a column": (lambda: merged("A2:B2", HEADER, ["a", 10]), "A2:B2 are merged"),
+    "merged from an empty row": (lambda: merged("B2:B3", HEADER, [], ["b", 200]), "B2:B3 are merged"),
+    "merged in xls": (lambda: saved("xlwt/merged.xls"), "B2:B3 are merged"),
+    "merged in ods": (
+        lambda: ods(HEADER, ["a", ods_cell("10", 10, TALL)], ["b", ods_cell("200", 200, tag=COVERED)]),
+        "B2:B3 are merged",
+    ),
+    "hidden column in xlsx": (
+        lambda: changed(lambda sheet: setattr(sheet.column_dimensions["B"], "hidden", True), HEADER, ["a", 1]),
+        "B1 is hidden",
+    ),
+    "hidden column in xls": (lambda: saved("xlwt/hidden.xls"), "B1 is hidden"),
+    "hidden column in ods": (lambda: ods(HEADER, ["a", "1"], columns=COLUMN + HIDDEN_COLUMN), "B1 is hidden"),
+    "hidden sheet": (
+        lambda: edited(xlsx(HEADER, ["a", 1]), "xl/workbook.xml", b'"visible" r:', b'"hidden" r:'),
+        "hidden",
+    ),
+    "text box": (lambda: ods(HEADER, ["a", ods_cell("1", inside=TEXT_BOX)]), "cell B2"),
+    "deep xlsx": (
+        lambda: edited(FORMULA, SHEET, b"<sheetData>", b"<a>" * 200 + b"</a>" * 200 + b"<sheetData>"),
+        "damaged",
+    ),
+    "deep ods": (lambda: ods(HEADER, ["a", "1"], columns="<a>" * 200 + "</a>" * 200), "damaged"),
+    "one sheet many times": (lambda: with_sheets(2000), "damaged"),
+    "many sheets": (
+        lambda: changed(lambda it: [it.parent.create_sheet() for _ in range(20)], HEADER),
+        "20 sheets",
+    ),
     "several sheets": (several_sheets, "February"),
     "no value": (lambda: FORMULA, "B2 has a formula"),
     "placeholder": (lambda: edited(FORMULA, SHEET, b"<v></v>", b"<v>0</v>"), "B2 has a formula"),

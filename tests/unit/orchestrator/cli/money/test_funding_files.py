@@ -275,8 +275,12 @@ def test_the_error_names_the_column_whose_meaning_is_in_doubt(operator, header, 
 @pytest.mark.parametrize("key", ["monday", "tuesday"])
 def test_a_row_with_an_id_is_credited_once_in_all_batches(operator, key):
     operator.run("R1;alice@HDFC;1", "007;bob@HDFC;2", **WITH_IDS, key="monday")
+    rows, options = ("7;bob@HDFC;2", "R3;alice@HDFC;1"), ["--yes"]
+    if key == "monday":  # R3 may be what has become of R1.
+        assert "--rows-are-new" in str(operator.run(*rows, **WITH_IDS, key=key, options=options).exception)
+        options.append("--rows-are-new")
     for _ in range(2):
-        result = operator.run("7;bob@HDFC;2", "R3;alice@HDFC;1", **WITH_IDS, key=key, options=["--yes"])
+        result = operator.run(*rows, **WITH_IDS, key=key, options=options)
         assert (json.loads(result.stdout)["warnings"], operator.gains()) == ([], [200, 200])
 
 
