@@ -27,6 +27,7 @@ import httpx
 
 from nodes.security.outgoing_http import Connection, IdleConnections, InvalidResponse, Routes
 from nodes.security.outgoing_proxy import Proxy
+from nodes.security.outgoing_tls import accept_plain_cas
 
 _LOOKUPS_MAX = 512
 _LOOKUPS_PER_USER = 24
@@ -81,7 +82,7 @@ class WebhookClient:
     @cached_property
     def _tls(self) -> ssl.SSLContext:
         """Loading the system's certificates would add about 50 ms to every start of the API."""
-        return ssl.create_default_context()
+        return accept_plain_cas(ssl.create_default_context())
 
     async def aclose(self) -> None:
         """Close the idle connections."""

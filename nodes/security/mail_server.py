@@ -18,6 +18,7 @@ import click
 from interbank.names import split_address
 from nodes.common.errors import ConfigError
 from nodes.common.process import combine_options, parse_address
+from nodes.security.outgoing_tls import accept_plain_cas
 
 PER_MINUTE_DEFAULT = 30
 TIMEOUT_S = 30.0
@@ -115,7 +116,7 @@ class MailSettings:
         """Return the password, and the context that verifies the server. Raises `ConfigError`."""
         password = self._read_password()
         try:
-            return password, ssl.create_default_context(cafile=self.ca_file)
+            return password, accept_plain_cas(ssl.create_default_context(cafile=self.ca_file))
         except OSError as error:
             raise ConfigError(f"{self.ca_file} is not a readable PEM file: correct `mail.ca_file`") from error
 
@@ -158,12 +159,18 @@ class MailSettings:
         """Describe a failure. The server's own words are left out, because they could quote a mail's link."""
         if isinstance(error, aiosmtplib.SMTPAuthenticationError) and error.code != _CLOSING:
             return LoginRefused(self, error.code)
+        cause = error if isinstance(error, ssl.SSLError) else error.__cause__
         if isinstance(error, aiosmtplib.SMTPSenderRefused):
             problem = f"refuses the sender with code {error.code}: check `mail.sender`, and its sending limit"
         elif isinstance(error, aiosmtplib.SMTPResponseException):
             problem = f"responds with code {error.code}: check its log, and `mail.per_minute`"
-        elif any(isinstance(each, ssl.SSLError) for each in (error, error.__cause__)):
-            problem = "has no certificate that can be verified: check `mail.server` and `mail.ca_file`"
+        elif isinstance(cause, ssl.SSLCertVerificationError):
+            reason = cause.verify_message.rstrip(".")
+            problem = (
+                f"has a certificate that is not trusted ({reason}): check it, `mail.server` and `mail.ca_file`"
+            )
+        elif isinstance(cause, ssl.SSLError):
+            problem = f"fails the TLS handshake ({cause.reason}): check the port in `mail.server`"
         elif isinstance(error, OSError):
             problem = "cannot be reached, or does not respond in time: check that it runs, and `mail.server`"
         else:

@@ -24,6 +24,7 @@ from msgspec import Struct, json
 from nodes.core.users.providers import Provider, is_endpoint, is_url
 from nodes.security.outgoing_http import InvalidResponse, Routes, send
 from nodes.security.outgoing_proxy import Proxy, ProxyError
+from nodes.security.outgoing_tls import accept_plain_cas
 
 TIMEOUT_S = 4.0
 _RESPONSE_BYTES_MAX = 256 * 1024
@@ -242,7 +243,9 @@ class ProviderClient:
             raise ProviderError(f"cannot be reached, because {error}", advice) from None
         except (httpx.InvalidURL, OSError, UnicodeError) as error:
             if isinstance(error, ssl.SSLCertVerificationError):
-                advice = f"check the names and dates in the certificate of {request.url.host}, or set `ca`"
+                # The reason can name a host that the provider has chosen, so only the operator may read it.
+                reason = error.verify_message.rstrip(".")
+                advice = f"correct the certificate of {request.url.host} ({reason}), or set `ca`"
                 raise ProviderError("has a TLS certificate that is not trusted", advice) from error
             raise ProviderError("cannot be reached", _NETWORK_ADVICE) from error
         self.last_date = dict(response.headers).get(b"date", b"").decode("latin-1")
@@ -252,7 +255,9 @@ class ProviderClient:
         """Do what blocks: load the authorities, once, and resolve the host unless the proxy does."""
         if self._tls is None:
             pem = self.provider.ca_pem
-            self._tls = ssl.create_default_context(cadata=pem) if pem else httpx.create_ssl_context()
+            self._tls = accept_plain_cas(
+                ssl.create_default_context(cadata=pem) if pem else httpx.create_ssl_context()
+            )
         if self._proxy and url.scheme == "https":
             return self._tls, {url.raw_host.decode(): self._proxy}
         found = socket.getaddrinfo(url.host, None, type=socket.SOCK_STREAM)

@@ -3,16 +3,19 @@
 The request is a JSON object with ``kind``, ``url``, ``title`` and ``body``. Each delivery has its own process,
 so the supervisor never loads Apprise, and a service that hangs delays nothing else.
 
-A library's errors can quote the URL, which is secret. The only output is therefore one of the fixed causes below.
+A library's errors can quote the URL, which is secret. The only output is therefore one of the fixed causes below,
+or the reason for which OpenSSL has rejected a certificate.
 """
 
 import json
 import logging
 import re
 import signal
+import ssl
 import sys
 from io import StringIO
 
+from nodes.security.outgoing_tls import accept_plain_cas
 from orchestrator.output.errors import DECLINED, OK
 
 _TIMEOUT_S = 45
@@ -21,7 +24,6 @@ _CAUSES = {
     r"refused": "the connection was refused",
     r"name or service|name resolution|nodename|no address": "the host name was not found",
     r"timed out": "the service did not respond",
-    r"certificate.verify": "the service's certificate is not trusted",
     r"authentication|\(535,|error=40[13]": "the service rejected the credentials, in which `%` is written as %25",
     r"error=404": "the service does not know this URL",
     r"error=\d{3}": "the service responded with an error",
@@ -29,6 +31,9 @@ _CAUSES = {
 
 
 def _explain(details: str) -> str:
+    # The reason ends before a comma, after which it would name the host.
+    if reason := re.search(r"certificate verify failed: ([a-z -]*[a-z])", details, re.IGNORECASE):
+        return f"the service's certificate is not trusted ({reason[1]})"
     causes = (cause for pattern, cause in _CAUSES.items() if re.search(pattern, details, re.IGNORECASE))
     return next(causes, "the service could not be reached, or rejected the request")
 
@@ -49,8 +54,6 @@ def _send_message(url: str, title: str, body: str) -> str:
 
 
 def _send_heartbeat(url: str) -> str:
-    import ssl
-
     import httpx
 
     if not url.lower().startswith(("http://", "https://")):
@@ -62,10 +65,18 @@ def _send_heartbeat(url: str) -> str:
     return "" if response.is_success else f"the service responded with status {response.status_code}"
 
 
+def _accept_plain_cas_everywhere() -> None:
+    """Apprise takes no TLS context, so change the defaults of this process, which only sends one message."""
+    create = ssl.create_default_context
+    ssl.create_default_context = lambda *arguments, **options: accept_plain_cas(create(*arguments, **options))
+    ssl.VERIFY_X509_STRICT = ssl.VERIFY_DEFAULT  # type: ignore[misc]  # urllib3 reads it when it is imported.
+
+
 def main() -> None:
     """Exit with 0 after a delivery, with `DECLINED` after printing the cause of a failure, or by SIGALRM."""
     signal.alarm(_TIMEOUT_S)  # This also ends a process whose supervisor has been killed.
     logging.getLogger().addHandler(logging.NullHandler())
+    _accept_plain_cas_everywhere()
     request = json.load(sys.stdin)
     try:
         if request["kind"] == "heartbeat":

@@ -92,13 +92,17 @@ class SmtpServer:
     response to every mail, and ``refused``, which maps an address to a response such as ``550 unknown``.
     """
 
-    def __init__(self, folder: Path, *, has_tls: bool = True) -> None:
+    def __init__(
+        self, folder: Path, *, has_tls: bool = True, tls: tuple[Path, ssl.SSLContext] | None = None
+    ) -> None:
         self.port, self._folder = reserve_port(), folder
         authority = Authority(folder)
         self.ca, files = authority.ca, authority.leaf(authority.identity(PeerKind.API))
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if has_tls else None
         if self._context:
             self._context.load_cert_chain(files.certificate, files.key)
+        if tls:
+            self.ca, self._context = tls
         self._controller: Controller | None = None
         self.messages: list[EmailMessage] = []
         self.recipients: list[list[str]] = []

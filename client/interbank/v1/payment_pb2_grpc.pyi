@@ -16,8 +16,10 @@ metadata entry `authorization: Bearer TOKEN`. A token is valid only with the cli
 log in.
 
 **Keepalive.** Configure a gRPC keepalive ping every 10 seconds. Without it, a client can wait for minutes on a
-dead connection. If the gateway has replicas, any replica accepts any call, so ping every second and switch to
-another replica when a ping fails. The gateway rejects more than two pings per second.
+dead connection. With grpcio, that takes three channel options: `grpc.keepalive_time_ms` and
+`grpc.http2.ping_timeout_ms` of 10000, and `grpc.http2.max_pings_without_data` of 0. If the gateway has
+replicas, any replica accepts any call, so ping every second and switch to another replica when a ping fails.
+The gateway rejects more than two pings per second.
 
 **Paying exactly once.** The field `payment_id` is the idempotency key. Store the request, including its
 `payment_id`, before you send it for the first time. Then send the same request, each time with a deadline of

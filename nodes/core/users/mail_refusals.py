@@ -8,7 +8,7 @@ limits come and go.
 
 | The refusal                                | The mail is given up                          |
 | ------------------------------------------ | --------------------------------------------- |
-| Says that the address does not exist       | At once.                                      |
+| Can only concern the recipient             | At once.                                      |
 | Any other, while another mail is in doubt  | Never, because the server may be at fault.    |
 | Permanent (5xx), and no longer in doubt    | Now that the server has repeated the refusal. |
 | Any other                                  | After four days.                              |
@@ -27,24 +27,29 @@ GIVE_UP_AFTER_US = 4 * 86_400_000_000
 _RETRY_MAX_S = 900
 _CONFIRM_AFTER_US = 10_000_000
 _PERMANENT_CODES = range(500, 600)
-_UNKNOWN_RECIPIENT = re.compile(r"5\.(1\.([1-46]|10)|2\.1)\b")
+_NOT_LOCAL = 551
+_OF_RECIPIENT = re.compile(r"(^|#)5\.(1\.([1-46]|10)|2\.[12])\b")
+"""The address is wrong, or its mailbox is disabled or full. qmail writes the code at the end, as in (#5.1.1)."""
 
 
 class Refusal(NamedTuple):
     """The server's answer to a mail's recipient or text. ``code`` is 0 if it has hung up or stayed silent."""
 
     code: int
-    is_unknown_recipient: bool = False
+    concerns_recipient: bool = False
 
 
 def refusal_of_recipient(code: int, text: str) -> Refusal:
-    """Return the refusal that a response to `RCPT TO` stands for. Only its enhanced status code is read."""
-    return Refusal(code, code in _PERMANENT_CODES and bool(_UNKNOWN_RECIPIENT.match(text)))
+    """Return the refusal that a response to `RCPT TO` stands for.
+
+    Only its codes are read, because servers use words such as "user unknown" for the sender too.
+    """
+    return Refusal(code, code == _NOT_LOCAL or (code in _PERMANENT_CODES and bool(_OF_RECIPIENT.search(text))))
 
 
 def postpone(mail: Mail, refusal: Refusal, now_us: int, *, are_others_in_doubt: bool) -> Mail | None:
     """Return a refused mail as it waits for its next attempt, or None if it is given up."""
-    if refusal.is_unknown_recipient:
+    if refusal.concerns_recipient:
         return None
     is_permanent = refusal.code in _PERMANENT_CODES
     # A greylisted mail can later run into a sending limit.

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from nodes.control.client import Nodes
 from nodes.health.public_probe import PUBLIC_PROBE, RESPONDER_HEADER
 from nodes.security.outgoing_proxy import Proxy, ProxyError
+from nodes.security.outgoing_tls import accept_plain_cas
 from nodes.telemetry.warning_codes import NodeWarning, WarningCode
 from orchestrator.config.topology import ClusterConfig
 
@@ -92,7 +93,7 @@ async def _fetch(url: str, proxy: Proxy | None) -> _Response:
     try:
         expires_s = None
         if has_tls:  # A new context, so that a certificate authority that was just installed is trusted.
-            await writer.start_tls(ssl.create_default_context(), server_hostname=host)
+            await writer.start_tls(accept_plain_cas(ssl.create_default_context()), server_hostname=host)
             expires_s = ssl.cert_time_to_seconds(writer.get_extra_info("peercert")["notAfter"])
         headers = f"Host: {parts.netloc}\r\nOrigin: {url}\r\nUser-Agent: interbank\r\nConnection: close\r\n"
         writer.write(f"GET {PUBLIC_PROBE} HTTP/1.1\r\n{headers}\r\n".encode())

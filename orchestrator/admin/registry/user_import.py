@@ -244,7 +244,7 @@ def _read_links(path: Path) -> dict[str, dict[str, str]]:
         return {}
     with open_list(path) as content:
         layout = Layout(_LINK_COLUMNS, (), COMMAND_ROWS_MAX)
-        separator, lines = read_rows(content, layout, Choices(encoding_advice="pass another --links file"))
+        separator, lines, _ = read_rows(content, layout, Choices(encoding_advice="pass another --links file"))
         rows = [line.cells for line in lines]
     if rows and (
         not separator or rows[0][:3] != _LINK_COLUMNS or any(len(cells) != len(rows[0]) for cells in rows)

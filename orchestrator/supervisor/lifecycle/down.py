@@ -27,6 +27,7 @@ _CERTS = "ca|gateway|bank|api|proxy|client|compose|offsite"
 _DROPPED = r"dropped-[-\dT]+Z\.csv"
 _LOGS = (
     rf"({_PROCESS}(\.audit)?\.log|audit\.log|transactions\.json|.+\.stderr)(\.(set-aside-)?\d+)?(\.zst)?"
+    r"|\.transactions\.json\.last"
     rf"|{_DROPPED}|(gateway|api|console)(-\d+)?|commit-log\.head|has-served|last-backup|backup-directories\.json"
 )
 _COMMIT_LOG = r"\d+\.log(\.\d+)?(\.zst)?|head|owner|revocations|settings|set-aside-\d+"

@@ -270,10 +270,12 @@ def _parse_url(url: str) -> str:
 
 def _trust(ca_pem: str | None) -> ssl.SSLContext:
     try:
-        return ssl.create_default_context(cadata=(ca_pem or "").strip() or None)
+        context = ssl.create_default_context(cadata=(ca_pem or "").strip() or None)
     except (ssl.SSLError, TypeError):
         message = "The CA certificate is not valid. Copy the whole text of the cluster's certs/ca/ca.crt."
         raise SettingsError("ca_pem", message) from None
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # It rejects the CA that a plain `openssl req -x509` makes.
+    return context
 
 
 def _proxy_pool(proxy: str, options: dict[str, Any]) -> urllib3.PoolManager:

@@ -94,13 +94,16 @@ class MailSender:
     def _describe_doubt(self) -> NodeWarning:
         code = self._in_doubt[0].refusal_code
         answer = f"with code {code}" if code else "without an answer"
+        members = ", ".join(dict.fromkeys(mail.user for mail in self._in_doubt))
         if len(self._in_doubt) == 1:
-            text = (
-                f"one mail was refused {answer}, and is tried again for up to four days: its address may be wrong"
-            )
-            return NodeWarning(WarningCode.MAIL_POSTPONED, text)
-        text = f"mails wait, because the mail server {self._settings.server} has refused several {answer}"
-        return NodeWarning(WarningCode.MAIL_FAILING, f"{text}: check its sending limit, and `mail.per_minute`")
+            text = f"the mail to {members} was refused {answer}, and is tried again for up to four days"
+            return NodeWarning(WarningCode.MAIL_POSTPONED, f"{text}: the address may be wrong")
+        more = ", and perhaps others," if len(self._in_doubt) == _IN_DOUBT_MAX else ""
+        text = (
+            f"the mail server {self._settings.server} has refused the mails to {members}{more} {answer}: either"
+            " their addresses are wrong, or the server has reached its sending limit (see `mail.per_minute`)"
+        )
+        return NodeWarning(WarningCode.MAIL_FAILING, text)
 
     async def run(self) -> None:
         """Run until cancelled."""

@@ -15,6 +15,7 @@ import pytest
 from nodes.http_api import webhook_client
 from nodes.http_api.webhook_client import ForbiddenUrl, Reply, WebhookClient
 from nodes.security.outgoing_proxy import Proxy
+from tests.support.plain_ca import plain_ca
 from tests.support.timing import run_ready_tasks
 from tests.support.tinyproxy import CREDENTIALS, tinyproxy
 from tests.support.tools import require_programs
@@ -132,6 +133,13 @@ def tls(tmp_path):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
     return tls
+
+
+async def test_an_endpoint_may_have_a_plain_ca(tmp_path, monkeypatch):
+    ca, tls = plain_ca(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+    with receiving(tmp_path / "requests", tls) as receiver:
+        assert await WebhookClient(LOOPBACK).post(f"https://127.0.0.1:{receiver.port}/", {}, b"") == Reply(204)
 
 
 async def test_tls_verifies_the_name_of_the_url_at_the_checked_address(dns, tls, tmp_path, monkeypatch):

@@ -32,6 +32,7 @@ from tests.support.credentials import Authority, encode_part
 from tests.support.fake_provider import CLIENT_ID, fake_provider, public_jwk, rsa_key, sign
 from tests.support.gateway.administered import BANKS, entry, hash_cheaply
 from tests.support.gateway.enrolling import USERS
+from tests.support.plain_ca import plain_ca
 
 pytestmark = pytest.mark.slow
 
@@ -302,6 +303,13 @@ async def test_a_stalled_provider_delays_only_its_own_logins(gateway, monkeypatc
         monkeypatch.setattr(provider_client, "TIMEOUT_S", 0.05)
         with pytest.raises(Unavailable, match="did not respond"):
             await gateway.begin("ICICI")
+
+
+async def test_a_provider_may_have_a_plain_ca(gateway, tmp_path):
+    ca, tls = plain_ca(tmp_path)
+    with fake_provider(tls) as provider:
+        await gateway.declare(HDFC={"issuer": provider.issuer, "ca": ca.read_text()})
+        assert (await gateway.begin("HDFC")).authorization_url.startswith(f"{provider.issuer}/auth?")
 
 
 async def test_the_certificate_of_a_provider_is_verified_with_its_name(gateway, tmp_path):

@@ -114,6 +114,29 @@ async def test_a_lost_file_is_written_again(path, store):
     assert await sequences_after_start(path, store) == [1, 2, 3]
 
 
+@pytest.mark.parametrize("is_created", [True, False])
+@pytest.mark.parametrize("moment", ["before a payment", "while idle", "while stopped"])
+async def test_a_renamed_file_is_replaced_and_no_line_appears_twice(path, store, tmp_path, moment, is_created):
+    def rotate():
+        path.rename(old)
+        if is_created:
+            path.touch()
+
+    old = path.with_name("transactions.json.1") if moment == "while stopped" else tmp_path / "elsewhere"
+    await sequences_after_start(path, store, 1, 2)
+    with closing(TransactionLog(path)) as log:
+        await log.open(store)
+        if moment != "while stopped":
+            rotate()
+        await store_decisions(store, decisions(3))
+        if moment == "before a payment":
+            log.append(decisions(3))
+            assert logged_sequences(path) == [3]
+    if moment == "while stopped":
+        rotate()
+    assert (await sequences_after_start(path, store, 4), logged_sequences(old)) == ([3, 4], [1, 2])
+
+
 async def test_missing_lines_are_added(path, store):
     await sequences_after_start(path, store, 1)
     await store_decisions(store, decisions(2, 3))
@@ -201,14 +224,14 @@ async def test_a_file_that_differs_from_a_restored_database_is_set_aside_even_if
 async def test_a_start_before_the_first_payment_sets_nothing_aside(path, store):
     await sequences_after_start(path, store)
     assert await sequences_after_start(path, store, 1) == [1]
-    assert list(path.parent.iterdir()) == [path]
+    assert list(path.parent.glob("transactions*")) == [path]
 
 
 async def test_a_file_without_a_valid_line_is_set_aside(path, store):
     path.parent.mkdir()
     path.write_text("hello\n")
     assert await sequences_after_start(path, store, 1) == [1]
-    assert len(list(path.parent.iterdir())) == 2
+    assert len(list(path.parent.glob("transactions*"))) == 2
 
 
 async def test_a_failing_disk_fails_no_payment_and_its_lines_are_added_later(path, store):
@@ -250,7 +273,7 @@ async def test_after_a_crash_during_a_rotation_no_line_is_missing_or_repeated(pa
         path.touch()
     await store_decisions(store, decisions(3))
     assert await sequences_after_start(path, store) == [1, 2, 3]
-    assert list_logs(path.parent) == [path]
+    assert list_logs(path.parent, path.name) == [path]
 
 
 async def test_archives_that_were_moved_away_are_not_written_again(path, store):
@@ -269,7 +292,9 @@ async def test_a_restore_sets_aside_only_the_archives_that_end_after_its_backup(
     restored = await open_store("restored")
     await store_decisions(restored, decisions(1, 2, 3))
     assert await sequences_after_start(path, restored) == [1, 2, 3]
-    aside = [json.loads(line)["sequence"] for log in list_logs(path.parent)[1:] for line in read_log(log)]
+    aside = [
+        json.loads(line)["sequence"] for log in list_logs(path.parent, path.name)[1:] for line in read_log(log)
+    ]
     assert sorted(aside) == [3, 4, 5]
 
 

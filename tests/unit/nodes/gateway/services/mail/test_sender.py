@@ -11,12 +11,14 @@ from nodes.common.tasks import cancel_all
 from nodes.core.users.mail import MailKind, MailState, new_mail
 from nodes.gateway.services.mail.outbox import Letter
 from nodes.gateway.services.mail.sender import MailSender, compose
+from nodes.security.mail_server import MailError
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
 from tests.support.gateway.administered import entry
 from tests.support.gateway.fixtures import administered as administered
 from tests.support.gateway.fixtures import open_store as open_store
 from tests.support.gateway.fixtures import store as store
+from tests.support.plain_ca import plain_ca
 from tests.support.smtp import HANG_UP, PASSWORD, SmtpServer, link_in
 from tests.support.timing import until
 
@@ -205,8 +207,26 @@ async def test_a_requested_link_does_not_wait_for_all_the_mails_that_a_limit_has
     assert link_in(server.messages[1]).startswith(f"{URL}/activate#r")
 
 
-async def test_an_unknown_address_is_given_up_at_once_and_reported_until_it_is_corrected(post, server):
-    server.refused[ANNA] = "550 5.1.1 unknown"
+async def test_a_plain_ca_is_trusted_if_it_is_named_and_a_failed_verification_gives_its_reason(tmp_path):
+    with SmtpServer(tmp_path / "smtp", tls=plain_ca(tmp_path)) as server:
+        await server.settings().check()
+        with pytest.raises(MailError, match="unable to get local issuer certificate"):
+            await server.settings(ca_file=None).check()
+
+
+async def test_the_warning_about_unclear_refusals_names_the_members_and_both_causes(post, server):
+    server.refused = dict.fromkeys([ANNA, "member0@uni.example"], "550 no")
+    await invite_many(post.gateway, 1)
+    await post.run(120)
+    [warning] = post.sender.warnings()
+    assert all(word in warning.text for word in ("anna", "member0", "addresses", "sending limit"))
+
+
+@pytest.mark.parametrize(
+    "response", ["550 5.1.1 unknown", "550 no mailbox (#5.1.1)", "552 5.2.2 full", "551 moved"]
+)
+async def test_an_unknown_address_is_given_up_at_once_and_reported_until_it_is_corrected(post, server, response):
+    server.refused[ANNA] = response
     await post.run(1)
     assert (post.warnings, await post.given_up()) == (["mail_rejected"], ["anna"])
     await post.gateway.change("anna", contact="anna@mail.example")
@@ -214,7 +234,7 @@ async def test_an_unknown_address_is_given_up_at_once_and_reported_until_it_is_c
     assert (post.warnings, server.recipients) == ([], [["anna@mail.example"]])
 
 
-@pytest.mark.parametrize("response", ["550 unknown", "550 5.7.1 no", "552 5.2.2 full", "571 what"])
+@pytest.mark.parametrize("response", ["550 unknown", "550 5.7.1 no", "550 5.1.8 bad sender", "571 what"])
 async def test_an_unclear_refusal_is_final_once_it_is_repeated_after_another_mail_was_accepted(
     post, server, response
 ):
