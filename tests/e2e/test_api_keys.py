@@ -209,7 +209,7 @@ def test_the_daily_limit_covers_every_way_to_pay_and_a_retry_replays_under_any_c
         assert client.authorize(*accounts, "0.01", "INR").reason == OVER
     headers = {"Content-Type": "text/csv", "Idempotency-Key": "file"}
     file = http(secret).post(
-        "/v1/payment_files", content=csv_file("alice@ICICI", [("bob@HDFC", "1.00")]), headers=headers
+        "/v1/payment_files", content=csv_file("alice@ICICI", [("bob@HDFC", "1.07")]), headers=headers
     )
     assert [each["reason"] for each in file.json()["file"]["outcomes"]] == [OVER]
     assert pay(http(other), "first").headers["Idempotent-Replayed"] == "true"

@@ -832,7 +832,7 @@ def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_
 @pytest.mark.ci
 @pytest.mark.slow
 def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster, alice):
-    content = csv_file("alice@SBI", [("bob@HDFC", "1"), ("bob@HDFC", "900000")])
+    content = csv_file("alice@SBI", [("bob@HDFC", "0.43"), ("bob@HDFC", "900000")])
     response = post_file(alice, content, "part")
     assert problem(response) == (409, "payments_declined", "no")
     assert [each["reason"] for each in response.json()["file"]["outcomes"]] == [None, "insufficient_funds"]

@@ -135,7 +135,7 @@ def test_every_kind_moves_exactly_its_amount(cluster, payer, payee):
         assert bob.charge(mandate_id, "1", "INR").reason == "mandate_revoked"
     with moving(*terms, 600):
         name = f"{payer}-{payee}".replace("@", "-")
-        alice.pay_file(csv_file(payer, [(payee, "1"), (payee, "2"), (payee, "3")], id_prefix=name), name)
+        alice.pay_file(csv_file(payer, [(payee, "1.01"), (payee, "2.02"), (payee, "2.97")], id_prefix=name), name)
     assert_reconciles(cluster.folder)
 
 

@@ -78,7 +78,7 @@ def test_the_menu_works_with_a_key_which_outlives_the_logout_and_is_written_nowh
 
 def test_a_key_that_can_only_pay_pays_a_file(cluster, tmp_path):
     file, before = tmp_path / "wages.csv", balance_minor(cluster)
-    file.write_text("payer,payee,amount\nalice@ICICI,bob@HDFC,3\nalice@ICICI,bob@HDFC,4\n")
+    file.write_text("payer,payee,amount\nalice@ICICI,bob@HDFC,3.01\nalice@ICICI,bob@HDFC,3.99\n")
     line, new = f"pay-file {file} id wages", create_key(cluster, "pay")
     assert "2 paid now" in shell(cluster, new.secret, line)
     assert "2 already paid" in shell(cluster, "alice123", line)

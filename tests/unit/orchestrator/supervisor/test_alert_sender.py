@@ -23,4 +23,5 @@ def test_an_alert_trusts_the_named_ca_and_otherwise_gives_the_reason(tmp_path, k
     ca, context = plain_ca(tmp_path)
     with receiving(tmp_path / "requests", context) as receiver:
         assert send().endswith("(unable to get local issuer certificate)")
-        assert send(SSL_CERT_FILE=str(ca), REQUESTS_CA_BUNDLE=str(ca)) == ""
+        answer = send(SSL_CERT_FILE=str(ca), REQUESTS_CA_BUNDLE=str(ca))
+    assert answer.endswith("status 501") if kind == "heartbeat" else not answer  # The receiver takes no GET.
