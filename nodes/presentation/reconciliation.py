@@ -144,6 +144,9 @@ LINE_COLUMNS = (
     "label",
     "amount",
     "currency",
+    "signed_on",
+    "signed_by",
+    "accepted_by",
 )
 _ITEM_TEXTS = ("account", "name", "note", "actor", "bank_reference", "transaction_id", "transfer_id")
 ITEM_COLUMNS = ("date", "kind", "label", "amount", "currency", *_ITEM_TEXTS)
@@ -352,8 +355,9 @@ class Report:
         totals = [("total", part.section, part.total_label, part.total_minor) for part in self.parts]
         surplus = "total", "surplus", self.surplus_label, figures.surplus_minor
         period = figures.bank, figures.window or None, figures.last_date, figures.imported_through
+        signed = figures.signature.date, figures.signature.signed_by, figures.signature.accepted_by
         for section, name, label, minor in (*lines, *totals, surplus):
-            yield *period, section, name, label, Amount(minor, figures.currency), figures.currency
+            yield *period, section, name, label, Amount(minor, figures.currency), figures.currency, *signed
 
     def _format(self, amount_minor: int) -> str:
         return format_money(amount_minor, self.figures.currency)

@@ -9,6 +9,7 @@ CHANGED = (
     "The records of this period have changed since it was signed. The signed figures stay as they are, and the"
     " change is included in the next period that is not signed."
 )
+LATER_SIGNED = "A later period is already signed, and its figures include this one, which needs no signature."
 NOT_COMPARED = "The bank's records cannot be read at the moment, so any change since the signature is not shown."
 
 
@@ -36,6 +37,8 @@ def list_obstacles(figures: pb.GetReconciliationResponse) -> list[Obstacle]:
 
 def _describe_obstacle(obstacle: pb.SigningObstacle, last_date: str) -> Obstacle:
     count = obstacle.count
+    if obstacle.kind == pb.SIGNING_OBSTACLE_KIND_LATER_WINDOW_SIGNED:
+        return Obstacle("later_signed", LATER_SIGNED)
     if obstacle.kind == pb.SIGNING_OBSTACLE_KIND_MISSING_STATEMENTS:
         return Obstacle("statements", f"Days are missing: upload the statements up to {last_date} under Top-ups.")
     if obstacle.kind == pb.SIGNING_OBSTACLE_KIND_UNRESOLVED_GAPS:

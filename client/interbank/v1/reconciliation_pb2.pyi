@@ -274,6 +274,8 @@ class _SigningObstacleKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_S
     """Debits up to the last day have exactly the amounts of debts to other banks that still count as owed, and are not
     marked as settlements. `allow_unresolved` overrides this obstacle.
     """
+    SIGNING_OBSTACLE_KIND_LATER_WINDOW_SIGNED: _SigningObstacleKind.ValueType  # 6
+    """The bank has signed a later window, whose figures include this one. It is then the only obstacle, and never ends."""
 
 class SigningObstacleKind(_SigningObstacleKind, metaclass=_SigningObstacleKindEnumTypeWrapper):
     """What prevents signing a reconciliation."""
@@ -291,6 +293,8 @@ SIGNING_OBSTACLE_KIND_UNMARKED_SETTLEMENTS: SigningObstacleKind.ValueType  # 5
 """Debits up to the last day have exactly the amounts of debts to other banks that still count as owed, and are not
 marked as settlements. `allow_unresolved` overrides this obstacle.
 """
+SIGNING_OBSTACLE_KIND_LATER_WINDOW_SIGNED: SigningObstacleKind.ValueType  # 6
+"""The bank has signed a later window, whose figures include this one. It is then the only obstacle, and never ends."""
 Global___SigningObstacleKind: _TypeAlias = SigningObstacleKind  # noqa: Y015
 
 @_typing.final

@@ -196,6 +196,10 @@ class BankTransfer(Record, frozen=True):
             return self
         return self.with_answers([*self.answers, Answer(at_us, disposition)])
 
+    def is_dismissed_after(self, at_us: int) -> bool:
+        """Return whether the entry was first dismissed after a time. A dismissal without a time precedes any."""
+        return bool(self.answers) and self.answers[0].at_us > at_us
+
     @property
     def signed_minor(self) -> int:
         """The amount by which the entry changes the account's balance."""

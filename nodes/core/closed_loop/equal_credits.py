@@ -7,14 +7,15 @@ not confirm. That is a credit:
 
 - on a day of the upload, which lacks it;
 - after the last day of the new credit's part, unless the upload has it;
-- outside that part, and before days that may be missing, or before a recent correction that still stands.
+- outside that part, and before days that are missing, or before a recent correction that still stands.
 
 Members repeat their top-ups, so in the last two cases, two different references of the bank settle the doubt.
 
-A credit can also move beyond the part that follows days that may be missing. Such days are common, so a later part
-is doubted only for a credit from before them that has the same reference of the bank, or that is close in date.
-The same test applies to a credit that no statement has counted, such as one that a step back has kept. The balance
-does not include it, and so cannot reveal its move.
+Many banks issue no statement for a day without entries, so a day that may merely have been skipped raises no
+doubt, unless a credit from before it has the same reference of the bank.
+
+The balance cannot reveal the move of a credit that no statement has counted, such as one that a step back has
+kept. An equal credit is doubted if it has the same reference of the bank or, without references, is close in date.
 """
 
 from collections import defaultdict
@@ -77,18 +78,19 @@ def find_doubted(
         bank_keys = defaultdict[object, set[str]](set)
         for record in unconfirmed:
             bank_keys[_undated(record)].add(bank_key_of(record))
-        before_gap = defaultdict[object, list[BankTransfer]](list)
-        for record in records:
-            if record.booking_date <= part.skipped_through and record.id not in part.part_ids:
-                before_gap[_undated(record)].append(record)
+        before_gap = {
+            (_undated(record), bank_key_of(record))
+            for record in records
+            if record.booking_date <= part.skipped_through and record.id not in part.part_ids
+        }
         uncounted = defaultdict[object, list[BankTransfer]](list)
         for record in elsewhere:
             if "" < part.counted_from <= record.booking_date and not (record.is_counted or record.text_digest):
                 uncounted[_undated(record)].append(record)
         for credit in part.credits:
             undated, bank_key = _undated(credit), bank_key_of(credit)
-            has_moved = any(_may_have_crossed(it, credit, part.skipped_through) for it in before_gap[undated])
-            has_moved |= any(_may_have_crossed(it, credit, "") for it in uncounted[undated])
+            has_moved = bool(bank_key) and (undated, bank_key) in before_gap
+            has_moved |= any(_may_have_moved(it, credit) for it in uncounted[undated])
             if has_moved or undated in lacked or _may_be_among(bank_key, bank_keys[undated]):
                 yield credit.id
 
@@ -97,11 +99,11 @@ def _undated(transfer: BankTransfer) -> tuple[int, str, str]:
     return transfer.signed_minor, transfer.currency, transfer.reference
 
 
-def _may_have_crossed(record: BankTransfer, credit: BankTransfer, gap_date: str) -> bool:
+def _may_have_moved(record: BankTransfer, credit: BankTransfer) -> bool:
     old_key, new_key = bank_key_of(record), bank_key_of(credit)
     if old_key and new_key:
         return old_key == new_key
-    return gap_date < credit.booking_date <= add_days(record.booking_date, _MOVED_DAYS)
+    return credit.booking_date <= add_days(record.booking_date, _MOVED_DAYS)
 
 
 def _may_be_among(bank_key: str, others: Collection[str]) -> bool:

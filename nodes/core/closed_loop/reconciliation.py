@@ -25,8 +25,8 @@ release 3.1 recorded before the first statement, so its money is part of the ope
 The surplus is held - owed. What is owed comes from the bank's own total, and the explanation from the gateway's
 records. No line is calculated from the surplus, so the explanation equals it only if those records agree.
 
-A credit that staff have sent back or deposited by hand is dismissed only once it is repaid, because it was owed
-until then (`nodes.core.closed_loop.repayments`). Any other answer applies from the booking.
+A credit that staff have sent back or deposited by hand is owed until the time of its dismissal, because no record
+says when its money moved. Any other answer applies from the booking, because that money was never owed.
 
 A deposit that credits a bank transfer is represented by its entry. Any other deposit or withdrawal is cash if
 staff said so, or if its account was a cashier's. An account's initial balance counts as a deposit.

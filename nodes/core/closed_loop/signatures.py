@@ -2,7 +2,8 @@
 
 A closed window's lines are derived from records that can still change, such as a late statement or a corrected
 dismissal. A signature therefore stores the figures themselves. They are cumulative, so a later change appears in
-the next unsigned window without any posting.
+the next unsigned window without any posting. No window before a signed one can be signed, or it could contain a
+change that the later one lacks.
 """
 
 from collections.abc import Iterable, Mapping
@@ -37,12 +38,14 @@ def find_overdue(
 ) -> list[Window]:
     """Return a bank's overdue windows. ``windows`` are the closed ones with their last days, oldest first.
 
-    Only the last window of each calendar month needs a signature. Of the months that were already overdue when
-    the bank first signed, or now if it never has, only the newest counts, because its figures include the others.
+    Only the last window of each calendar month needs a signature, and none before a signed one. Of the months that
+    were already overdue when the bank first signed, or now if it never has, only the newest counts, because its
+    figures include the others.
     """
     months = {(last_day.year, last_day.month): window for last_day, window in windows}
     due = [window for window in months.values() if now_us - window.closed_at_us >= UNSIGNED_US_MAX]
     began_us = min((signature.signed_at_us for signature in signatures.values()), default=now_us)
     backlog = [window for window in due if began_us - window.closed_at_us >= UNSIGNED_US_MAX]
     awaited = backlog[-1:] + due[len(backlog) :]
-    return [window for window in awaited if window.number not in signatures and not window.is_recovered]
+    last_signed = max(signatures, default=0)
+    return [window for window in awaited if window.number > last_signed and not window.is_recovered]

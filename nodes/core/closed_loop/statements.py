@@ -259,7 +259,7 @@ class _Books:
         if skipped and self.account and skipped.last_date > self.account.skipped_through:
             self.account = replace(self.account, skipped_through=skipped.last_date)
         unconfirmed_through = find_unconfirmed_through(part, self.corrections.by_id.values())
-        if verdict.fault or skipped or any(find_uncovered_weekdays(it.since_date, part) for it in verdict.filled):
+        if verdict.fault or any(find_uncovered_weekdays(it.since_date, part) for it in verdict.filled):
             unconfirmed_through = part.days[1]
         return self._record(part, entries, verdict.start, unconfirmed_through, is_counted=True)
 

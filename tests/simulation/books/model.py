@@ -318,8 +318,7 @@ class Model:
         entries = [row.entry for row in (booked | earlier).values()]
         sent = self._add_payouts(lines, entries, window) if bank == BANK else set()
         booked = booked | {key: row for key, row in earlier.items() if sent.intersection(row.entry.order.payouts)}
-        others = {key: row for key, row in booked.items() if not sent.intersection(row.entry.order.payouts)}
-        transfers, repaid_later = [], self._find_repaid_later(bank, others, cut)
+        transfers = []
         for entry_id, row in booked.items():
             amount_minor = row.entry.key.amount_minor
             lines["REAL_ACCOUNT"] += amount_minor * row.is_counted
@@ -339,7 +338,7 @@ class Model:
                 lines["CASH_IN_OFFICE"] -= amount_minor
             elif (
                 recall_days.get(row.entry.key, date.max) <= last_day
-                or (row.disposition and not row.is_dismissed_after_recall and entry_id not in repaid_later)
+                or (row.disposition and not row.is_dismissed_after_recall and not self._is_owed(row, window))
                 or row.entry.kind in ("returned by hand", "returned payout")
             ):
                 lines["OTHER_CREDITS"] += amount_minor
@@ -356,41 +355,10 @@ class Model:
         settlements = [settlement for settlement in self.settlements if settlement.sequence <= last_sequence]
         return Debts(bank, payments, settlements, self.closes)
 
-    def _find_repaid_later(self, bank: str, others: dict[str, Row], cut: tuple[date, int, int]) -> set[str]:
-        """Return the IDs of the dismissed credits that were still owed at a window's close.
-
-        ``others`` are the booked entries that are no payouts.
-        """
-        records, (last_day, last_sequence, window) = self.accounts.get(bank, Records()), cut
-        if not window:
-            return set()
-        dismissed = {
-            key: row
-            for key, row in records.rows.items()
-            if row.disposition in ("SENT_BACK", "DEPOSITED_BY_HAND")
-            if row.entry.key.day <= last_day and not row.is_dismissed_after_recall
-        }
-        returnable = {None, *(row.entry.key for row in dismissed.values() if row.disposition == "SENT_BACK")}
-        moves = [
-            ("SENT_BACK", -row.entry.key.amount_minor, row.entry.key.day)
-            for row in others.values()
-            if row.disposition != "SETTLEMENT" and row.entry.recalls in returnable
-        ]
-        moves += [
-            ("DEPOSITED_BY_HAND", it.amount_minor, it.day)
-            for it in self.movements
-            if it.sequence <= last_sequence and _is_at(bank, it.payee) and not it.is_opening
-            if it.id not in self.payout_movements
-            and self._line_of(it, records, records.first_day_by(last_day), others) == "OTHER_DEPOSITS"
-        ]
-        owed = {key for key, row in dismissed.items() if row.answers[0][0] > self.closed_at_us[window]}
-        for key in sorted(dismissed, key=lambda key: (key in owed, dismissed[key].entry.key.day)):
-            row = dismissed[key]
-            wanted = row.disposition, row.entry.key.amount_minor
-            if fitting := [move for move in moves if move[:2] == wanted and move[2] >= row.entry.key.day]:
-                moves.remove(min(fitting))
-                owed.discard(key)
-        return owed
+    def _is_owed(self, row: Row, window: int) -> bool:
+        """Return whether a dismissed credit was still owed at a window's close."""
+        is_repaid = row.disposition in ("SENT_BACK", "DEPOSITED_BY_HAND")
+        return is_repaid and bool(window) and row.answers[0][0] > self.closed_at_us[window]
 
     def _add_payouts(self, lines: Counter[str], booked: Iterable[Entry], window: int) -> set[Payout]:
         """Add the payouts that staff have paid by hand, and return those whose debits can be recognized."""

@@ -32,7 +32,7 @@ class Signatures:
         self._printouts: dict[tuple[str, int], Printout] = {}
 
     def sign(self, model: Model, bank: str, window: int, last_day: date) -> None:
-        """Try to sign a closed window, which the model allows once the statements reach its last day."""
+        """Try to sign a closed window, which needs the statements up to its last day, and no later signature."""
         cluster, records = self._cluster, model.accounts.get(bank)
         page = cluster.call("GetReconciliation", bank=bank, window=window)
         order = {"bank": bank, "window": window, "allow_unresolved": True, "actor": "eve"}
@@ -42,7 +42,8 @@ class Signatures:
                 fingerprint = page.present.fingerprint or page.fingerprint
                 assert cluster.call("SignReconciliation", fingerprint=fingerprint, **order).replayed
             return
-        if records is not None and not (records.end and records.end.day >= last_day):
+        is_late = any(signer == bank and number > window for signer, number in self._printouts)
+        if is_late or (records is not None and not (records.end and records.end.day >= last_day)):
             self._note("refused signature", (bank, window))
             with pytest.raises(FailedPrecondition):
                 cluster.call("SignReconciliation", fingerprint=page.fingerprint, **order)

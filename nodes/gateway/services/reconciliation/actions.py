@@ -37,7 +37,7 @@ async def read_signable(request: SignReconciliationRequest, engine: PaymentEngin
         if not (obstacle.may_remain and request.allow_unresolved)
     ]
     if missing:
-        raise FailedPrecondition(f"window {request.window} cannot be signed yet. {' '.join(missing)}")
+        raise FailedPrecondition(f"window {request.window} cannot be signed. {' '.join(missing)}")
     if request.fingerprint != figures.fingerprint:
         raise FailedPrecondition(
             f"the figures of window {request.window} have changed since they were shown: check them again"

@@ -19,11 +19,9 @@ from interbank.sanitize import quote
 from nodes.common.clock import clock
 from nodes.core.closed_loop import reconciliation as rules
 from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, list_debts
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
-from nodes.core.closed_loop.repayments import Repayment, find_still_owed, is_dismissed_after
 from nodes.core.models import BY_GATEWAY, Decision
 from nodes.core.settlement import Debt, Window
 from nodes.core.users.registry import User
@@ -164,7 +162,7 @@ class Books:
     withdrawn: dict[int, Payout]
     """The payouts whose records did not show their withdrawals yet, by the sequence numbers of those."""
     owed_ids: Collection[str] = ()
-    """The IDs of the credits that staff have repaid only after the close."""
+    """The IDs of the credits that staff have dismissed as repaid only after the close."""
 
     @classmethod
     async def open(cls, engine: PaymentEngine, cut: Cut) -> Books:
@@ -284,40 +282,15 @@ class Books:
             position = await self.engine.read(partial(read, position))
         return found
 
-    # -- repayments -------------------------------------------------------------
-
     async def _find_still_owed(self) -> set[str]:
         repaid, closed_at_us = await self._list_entries(BooksReader.list_repaid), self.cut.window.closed_at_us
-        owed_ids = set[str]()
-        for disposition, list_repayments in (
-            (Disposition.SENT_BACK, self._list_debits),
-            (Disposition.DEPOSITED_BY_HAND, self._list_deposits),
-        ):
-            dismissed = [credit for credit in repaid if credit.disposition is disposition]
-            if amounts_minor := {it.amount_minor for it in dismissed if is_dismissed_after(it, closed_at_us)}:
-                repayments = await list_repayments(dismissed, amounts_minor)
-                owed_ids |= find_still_owed(dismissed, repayments, closed_at_us)
+        owed = [credit for credit in repaid if credit.is_dismissed_after(closed_at_us)]
+        owed_ids = {credit.id for credit in owed}
         # What the bank had taken back by the close was no longer owed, whatever staff have done since.
-        if amounts_minor := {it.amount_minor for it in repaid if it.is_reversed and it.id in owed_ids}:
+        if amounts_minor := {credit.amount_minor for credit in owed if credit.is_reversed}:
             debits = await self._list_entries(partial(BooksReader.list_other_debits, amounts_minor=amounts_minor))
             owed_ids -= {debit.credit_id for debit in debits}
         return owed_ids
-
-    async def _list_debits(self, dismissed: Sequence[BankTransfer], amounts_minor: set[int]) -> list[Repayment]:
-        """Include the reversals of these credits, because a bank may show money that was sent back as one."""
-        debits = await self._list_entries(partial(BooksReader.list_other_debits, amounts_minor=amounts_minor))
-        credit_ids = {"", *(credit.id for credit in dismissed)}
-        return [Repayment(it.booking_date, it.amount_minor) for it in debits if it.credit_id in credit_ids]
-
-    async def _list_deposits(self, _: Sequence[BankTransfer], amounts_minor: set[int]) -> list[Repayment]:
-        async def read(scope: FundingScope, state: ReadState) -> None:
-            for at_us, amount_minor in await state.store.books.list_other_deposits(scope, amounts_minor):
-                deposits.append(Repayment(local_day(at_us, self.cut.time_zone).isoformat(), amount_minor))
-
-        deposits = list[Repayment]()
-        async for scope in self.funding_steps(self.cut.window.until):
-            await self.engine.read(partial(read, scope))
-        return deposits
 
     # -- other banks ------------------------------------------------------------
 

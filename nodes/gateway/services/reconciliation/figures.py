@@ -11,7 +11,7 @@ from interbank.v1 import reconciliation_pb2 as pb
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.services.bank_statements.outcomes import page_open_items
 from nodes.gateway.services.reconciliation.books import Books, Cut
-from nodes.gateway.services.reconciliation.signatures import had_iban
+from nodes.gateway.services.reconciliation.signatures import had_iban, precedes_signature
 from nodes.gateway.services.reconciliation.unmarked import count_unmarked_settlements
 from nodes.rpc.errors import FailedPrecondition
 
@@ -63,6 +63,8 @@ def _fingerprint(figures: Figures) -> str:
 
 async def find_obstacles(books: Books, figures: Figures) -> list[pb.SigningObstacle]:
     """Return what is still missing before the ``figures`` of a closed window are signed."""
+    if await books.engine.query(partial(precedes_signature, figures.bank, figures.window)):
+        return [pb.SigningObstacle(kind=pb.SIGNING_OBSTACLE_KIND_LATER_WINDOW_SIGNED)]
     obstacles = []
     if figures.surplus_minor != figures.explained_minor:
         obstacles.append(pb.SigningObstacle(kind=pb.SIGNING_OBSTACLE_KIND_DISAGREEMENT))

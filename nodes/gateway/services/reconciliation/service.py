@@ -27,7 +27,8 @@ from nodes.gateway.services.reconciliation import actions
 from nodes.gateway.services.reconciliation.books import Books, Cut, find_cut, local_day
 from nodes.gateway.services.reconciliation.figures import Figures, add_up_figures, amounts_of, find_obstacles
 from nodes.gateway.services.reconciliation.items import Cursor, list_items
-from nodes.gateway.services.reconciliation.signatures import load_signature
+from nodes.gateway.services.reconciliation.signatures import load_signature, precedes_signature
+from nodes.presentation.signatures import LATER_SIGNED
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable, invalid_fields
 from nodes.storage.gateway_tables import SIGNATURE, save_rows
@@ -97,6 +98,8 @@ class ReconciliationService(reconciliation_pb2_grpc.ReconciliationServiceService
             if earlier := await load_signature(request.bank, request.window, state):
                 signed = actions.check_repeat(request, Figures.FromString(earlier.figures))
                 return pb.SignReconciliationResponse(reconciliation=signed, replayed=True)
+            if await precedes_signature(request.bank, request.window, state):
+                raise FailedPrecondition(f"window {request.window} cannot be signed. {LATER_SIGNED}")
             if state.coordinator.may_lack_records:  # The window may have been signed, with other figures.
                 raise Unavailable("the gateway's records may be incomplete; see `cluster status`", retry_after_s=1)
             if GATEWAY in state.coordinator.wrong_clocks:  # The time decides whether a step back keeps it.

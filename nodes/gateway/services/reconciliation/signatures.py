@@ -24,13 +24,21 @@ async def load_signature(bank: str, number: int, state: GatewayState) -> Signatu
     return None
 
 
+async def load_signatures(bank: str, state: GatewayState) -> dict[int, Signature]:
+    """Return a bank's signatures by the numbers of their windows."""
+    stored, closed = await state.store.tables.signatures.of_bank(bank), state.windows.closed
+    return {signature.number: signature for signature in stored if signature.is_of(closed.get(signature.number))}
+
+
+async def precedes_signature(bank: str, number: int, state: GatewayState) -> bool:
+    """Return whether a bank has signed a later window than ``number``."""
+    return number < max(await load_signatures(bank, state), default=0)
+
+
 async def list_overdue(bank: str, iban: str, state: GatewayState) -> list[Window]:
     """Return the windows that a bank should have signed by now, oldest first."""
     closed, zone = state.windows.closed, state.coordinator.time_zone
-    stored = await state.store.tables.signatures.of_bank(bank)
-    signatures = {
-        signature.number: signature for signature in stored if signature.is_of(closed.get(signature.number))
-    }
+    signatures = await load_signatures(bank, state)
     windows = [(_find_last_day(window, zone), window) for window in closed.values() if window.until]
     return [
         window

@@ -59,7 +59,6 @@ def test_the_sums_of_a_reconciliation_read_only_their_indexes():
         store.books.list_marked("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES, ""),
         store.books.list_repaid("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES),
         store.books.list_other_debits("SBI", BEFORE_ALL_ENTRIES, AFTER_ALL_ENTRIES, [9]),
-        store.books.list_other_deposits(funding, [9]),
     ):
         run_without_loop(read)
     store._connection.exec_trace = None

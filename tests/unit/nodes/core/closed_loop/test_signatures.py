@@ -23,7 +23,7 @@ MONTHS = "02-01", "03-01", "04-01", "05-01"
         pytest.param(MONTHS[:1], {1: "02-23"}, "02-24", [], id="signed late"),
         pytest.param(MONTHS, {}, "05-02", [3], id="an upgraded cluster is asked for one month"),
         pytest.param(MONTHS, {3: "05-02"}, "05-30", [4], id="and never for the older ones"),
-        pytest.param(MONTHS, {1: "02-02", 4: "05-02"}, "05-30", [2, 3], id="skipped months stay overdue"),
+        pytest.param(MONTHS, {1: "02-02", 4: "05-02"}, "05-30", [], id="none before a signed one"),
         pytest.param(("01-31", "02-01", "02-02"), {}, "02-22", [2], id="of daily windows only a month's last"),
     ],
 )

@@ -44,6 +44,7 @@ from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor
 from nodes.gateway.services.reconciliation.service import ReconciliationService
 from nodes.rpc.context import set_caller
+from nodes.presentation.reconciliation import LINE_COLUMNS, Report
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from nodes.storage.books import BooksReader
@@ -385,35 +386,18 @@ async def test_a_credit_is_owed_until_it_is_sent_back_or_deposited_by_hand_but_o
 
 @ON_BOTH_DATABASES
 @pytest.mark.parametrize("disposition", [Disposition.SENT_BACK, Disposition.DEPOSITED_BY_HAND])
-async def test_a_credit_that_was_repaid_before_the_close_is_not_owed_however_late_it_is_dismissed(
+async def test_a_dismissal_after_the_close_does_not_move_the_month_whatever_has_an_equal_amount(
     office, disposition
 ):
-    async def repay(amount_minor):
-        if disposition is Disposition.SENT_BACK:
-            await office.book(-amount_minor)
-        else:
-            await office.deposit("alice", amount_minor)
-
-    async def dismiss(*entries):
-        dismissed = [entry.dismiss(office.now_us(), disposition).close() for entry in entries]
-        await office.commit(save_bank_transfers(dismissed))
-
     await office.start_account(2000)
-    await repay(5)  # It precedes the credit of 5, so it is something else.
-    office.today = 1
-    timely, *late = [await office.book(amount_minor) for amount_minor in (20, 20, 20, 77, 5)]
-    await dismiss(timely)
-    for amount_minor in 20, 20, 77:
-        await repay(amount_minor)
-    await office.deposit("bob", 20, is_cash=True)
-    await office.book(-20, disposition=Disposition.SETTLEMENT)
+    credit = await office.book(50)
+    await office.deposit("alice", 50)  # a prize
+    await office.book(-50)  # a fee
     await office.close()
-    office.today = 2
-    for amount_minor in 20, 5:
-        await repay(amount_minor)
-    await dismiss(*late)
-    assert (await office.lines(1))["WAITING_CREDITS"] == 20 + 5
-    assert (await office.get(1)).surplus_minor == (await office.get()).surplus_minor
+    before = await office.get(1)
+    await office.commit(save_bank_transfers([credit.dismiss(office.now_us(), disposition).close()]))
+    assert (await office.get(1)).lines == before.lines
+    assert ((await office.lines(1))["WAITING_CREDITS"], (await office.lines()).get("WAITING_CREDITS")) == (50, None)
 
 
 async def test_a_return_repays_only_its_own_credit(office):
@@ -530,6 +514,22 @@ async def test_a_month_is_signed_only_once_nothing_is_missing(office):
     shown = await office.get(1)
     await office.book(-1, on=3)
     assert not (await office.sign(1, fingerprint=shown.fingerprint)).replayed
+
+
+async def test_a_month_before_a_signed_one_cannot_be_signed_and_the_file_names_the_signer(office):
+    for _ in range(2):
+        await office.deposit("alice", 5)
+        await office.close()
+    await office.sign(2)
+    [obstacle] = (await office.get(1)).obstacles
+    assert obstacle.kind == pb.SIGNING_OBSTACLE_KIND_LATER_WINDOW_SIGNED
+    with pytest.raises(FailedPrecondition):
+        await office.sign(1, allow_unresolved=True)
+    unsigned, signed = await office.get(1), await office.get(2)
+    for figures, expected in (unsigned, ("", "")), (signed, (signed.signature.date, signed.signature.signed_by)):
+        rows = [dict(zip(LINE_COLUMNS, row, strict=True)) for row in Report(figures, "").to_rows()]
+        assert {(row["signed_on"], row["signed_by"]) for row in rows} == {expected}
+    assert all(expected)
 
 
 async def test_books_whose_two_ways_disagree_cannot_be_signed(office):
