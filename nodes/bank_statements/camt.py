@@ -30,6 +30,10 @@ _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/I
 _FILE_IDS = "MsgId", "PmtInfId"
 _BALANCE_TYPES = "PRCD", "OPBD", "ITBD", "CLBD"
 """The types of booked balances, in the order in which they occur on one day."""
+_RETURN_CODES = "RRTN", "RPCR"
+"""The transaction codes of a reversal because of a return, and because of a request for cancellation."""
+_EVENING = "18:00"
+"""Many banks issue a day's statement that evening. One from earlier on its own day was fetched on demand."""
 
 
 class Balance(NamedTuple):
@@ -65,6 +69,10 @@ class Part(NamedTuple):
     """The date of a statement's previous closing balance (PRCD), or ""."""
     from_day: str
     """The first day of the period that the part names, if that period begins at midnight, or ""."""
+    created_day: str
+    """The day on which the bank has created the part, or ""."""
+    is_interim: bool
+    """The closing balance may precede the end of its day."""
 
 
 def read_file(name: str, chunks: Iterable[bytes], entries_left: int) -> Iterator[Part]:
@@ -108,11 +116,14 @@ def _read_part(name: str, statement: Record, document: Record, entries: list[Ban
         for field in ("PgNb", "LastPgInd")
     )
     sequence_number = _number(_text(statement, "ElctrncSeqNb", "LglSeqNb"))
+    opening, closing = _choose_balances(_date_balances(balances, statement, entries), entries)
+    created = _text(statement, "CreDtTm") or _text(document, "GrpHdr/CreDtTm")
     return Part(
         name,
         account,
         entries,
-        *_choose_balances(_date_balances(balances, statement, entries), entries),
+        opening,
+        closing,
         id=_text(statement, "Id"),
         page=_number(page) or 1,
         may_continue=bool(page) and not _is_true(last_page_mark),
@@ -120,7 +131,16 @@ def _read_part(name: str, statement: Record, document: Record, entries: list[Ban
         sequence_number=0 if is_report else sequence_number,
         previous_closing_day="" if is_report else previous_day,
         from_day=_read_from_day(statement),
+        created_day=_day_if_valid(created[:10]),
+        is_interim=closing is not None and _is_interim(closing, created, is_report=is_report),
     )
+
+
+def _is_interim(closing: Balance, created: str, *, is_report: bool) -> bool:
+    """Return whether a closing balance may precede the end of its day. ``created`` is a time, or ""."""
+    if is_report:
+        return closing.is_interim or created[:10] <= closing.day
+    return closing.is_interim or "" < created < f"{closing.day}T{_EVENING}"
 
 
 def _read_from_day(statement: Record) -> str:
@@ -196,6 +216,8 @@ def _read_transfers(entry: Record, account: str, position: int) -> Iterator[Bank
     if whole.is_booked and not whole.booking_date:
         raise ValueError("the booking date (BookgDt) is missing")
     details = entry.children
+    codes = (_text(element, "BkTxCd/Domn/Fmly/SubFmlyCd") for element in (entry, *details))
+    whole.may_be_recall = not whole.is_credit and any(code in _RETURN_CODES for code in codes)
     if not whole.is_credit or whole.is_reversal or whole.is_return or any(map(_is_return, details)):
         names = (_read_file_id(entry, name) for name in _FILE_IDS)
         whole.file_ids = " ".join(filter(None, names))[:_NAME_MAX]

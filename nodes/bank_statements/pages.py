@@ -66,7 +66,13 @@ def join(first: Part, second: Part) -> Part:
         if entry.batch_number:
             entry.batch_number += taken
     number = first.sequence_number if second.sequence_number in (0, first.sequence_number) else 0
-    return first._replace(entries=first.entries + second.entries, closing=second.closing, sequence_number=number)
+    return first._replace(
+        entries=first.entries + second.entries,
+        closing=second.closing,
+        sequence_number=number,
+        created_day=second.created_day,
+        is_interim=second.is_interim,
+    )
 
 
 def continues(first: Part, second: Part) -> bool:

@@ -32,6 +32,7 @@ _STATES = {
     State.DISMISSED: "Dismissed",
     State.DEBIT: "Debit",
     State.REVERSAL: "Reversal",
+    State.POSSIBLE_RECALL: "Debit that may take back a top-up",
     State.PENDING: "Not booked yet",
     State.FOREIGN_CURRENCY: "Foreign currency",
     State.REVERSED: "Taken back by a reversal",
@@ -53,7 +54,13 @@ DISPOSITIONS: dict[int, str] = {
     pb.TRANSFER_DISPOSITION_SETTLEMENT: "Settlement from another bank",
 }
 """What a dismissed credit was."""
-_NEVER_CREDITED = State.REVERSAL, State.FOREIGN_CURRENCY, State.PAYOUT_RETURNED, *PAYOUT_FAULTS
+_NEVER_CREDITED = (
+    State.REVERSAL,
+    State.POSSIBLE_RECALL,
+    State.FOREIGN_CURRENCY,
+    State.PAYOUT_RETURNED,
+    *PAYOUT_FAULTS,
+)
 
 
 class Transfers(NamedTuple):

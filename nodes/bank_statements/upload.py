@@ -36,6 +36,7 @@ def read_upload(files: Iterable[File]) -> BankStatement:
         message.opening_date, message.closing_date = period_of(part)
         message.sequence_number, message.from_date = part.sequence_number, part.from_day
         message.previous_closing_date = part.previous_closing_day
+        message.created_date, message.is_interim = part.created_day, part.is_interim
         if part.opening:
             message.opening_balance_minor, message.currency = part.opening.amount_minor, part.opening.currency
         if part.closing:

@@ -66,13 +66,18 @@ def warn_of_transfer(state: int, is_credit: bool) -> str:
         )
     if state == State.REVERSAL:
         return (
-            "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both,"
-            " and withdraw nothing. Otherwise, if a member was credited for it, look at the member's balance,"
-            " withdraw as much of the amount as is there, and then dismiss this reversal. If she has left, the"
-            " dismissal itself takes the amount back from what she is owed. Ask the member for the"
+            "The real bank has taken back an earlier credit. If the unmatched list has that credit, dismiss both."
+            " If a member was credited for it, dismissing this reversal takes the amount back from her balance,"
+            " or from what she is owed if she has left, as far as that suffices. Ask the member for the"
             " rest, which stays in the shortfall until it is repaid. Dismiss that repayment as your own money, or"
             " withdraw it if it has been credited. If you have sent the recalled money back yourselves, dismiss"
-            " only the reversal, and assign any later transfer of that member that is listed."
+            " only the reversal, take nothing back, and assign any later transfer of that member that is listed."
+        )
+    if state == State.POSSIBLE_RECALL:
+        return (
+            "The statement does not mark it as a reversal, so look it up in your online banking. If it has"
+            " returned a top-up that is still in a wallet, take the amount back. If you have already withdrawn"
+            " that money, or it was never credited, or the debit is something else, take nothing back."
         )
     return _CREDIT_CAUTIONS.get(state, "")
 
@@ -82,8 +87,12 @@ def warn_of_dismissals(entries: Iterable[tuple[int, bool]]) -> list[str]:
     kinds, warnings = set(entries), []
     if (State.REVERSAL, False) in kinds:
         warnings.append(
-            "Dismissing a reversal withdraws nothing from an account, so first withdraw each amount that matters."
-            " If a member has left, the dismissal takes the amount back from what she is owed."
+            "Unless you choose to take nothing back, dismissing the recall of a top-up takes its amount back from"
+            " the member's balance, or from what she is owed if she has left."
+        )
+    if (State.POSSIBLE_RECALL, False) in kinds:
+        warnings.append(
+            "Leave out any debit that has returned a top-up which is still in a wallet, and dismiss it singly."
         )
     if (State.REVERSAL, True) in kinds:
         warnings.append(

@@ -14,6 +14,11 @@ NO_ORDER_WAITS = (
     " paid out money that is still in a wallet."
 )
 """What staff confirm before the first run after a recovery."""
+CHECK_CORRECTION = (
+    "Read every entry of these days in your online banking. If one has taken back a top-up, or has paid out money"
+    " that is still in a wallet, withdraw that amount first, or the next run pays it again."
+)
+"""What staff do before they confirm a correction."""
 
 
 def list_reversals(found: pb.GetPayoutEvidenceResponse) -> list[BankTransfer]:

@@ -67,7 +67,7 @@ async def take_bank_transfers_back(
     for account in await latest.tables.real_accounts.read_rows():
         if account.iban in started and not await store.tables.real_accounts.load(account.iban):
             start = replace(account, imported_through=add_days(account.first_date, -1), earlier_cash_minor=0)
-            await store.commit(save_bank_transfers((), [start]))
+            await store.commit(save_bank_transfers((), [replace(start, final_through="", is_final_early=False)]))
     await reopen_bank_transfers(store)
     return undismissed, min(dropped_dates, default="")
 
@@ -173,13 +173,6 @@ async def reopen_bank_transfers(store: GatewayStore) -> None:
         balance_minor = account.opening_minor + counted_minor[iban] + corrected_minor
         if balance_minor != account.balance_minor:
             await store.commit(save_bank_transfers((), [replace(account, balance_minor=balance_minor)]))
-
-
-async def mark_outdated_accounts(store: GatewayStore, recovery_date: str) -> None:
-    """Keep a statement from the morning of a recovery from vouching for what the rest of that day has lost."""
-    for account in await store.tables.real_accounts.read_rows():
-        if account.imported_through >= recovery_date:
-            await store.commit(save_bank_transfers((), [replace(account, is_outdated=True)]))
 
 
 def _reopen(transfer: BankTransfer, outcome: Decision | None) -> BankTransfer:

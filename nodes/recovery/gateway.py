@@ -17,7 +17,6 @@ from msgspec import Struct, field
 from interbank.names import format_transaction_id
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.closed_loop.batches import account_of
-from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.history.records import LogPosition, Recovery, encode_checkpoints
 from nodes.core.limits import UserLimits
@@ -28,7 +27,7 @@ from nodes.core.validation import format_payment_id
 from nodes.gateway.services.cash.drawers import signed_minor
 from nodes.gateway.services.cash.rescued import scan_rescued
 from nodes.recovery.access import end_sessions
-from nodes.recovery.bank_transfers import mark_outdated_accounts, reopen_bank_transfers
+from nodes.recovery.bank_transfers import reopen_bank_transfers
 from nodes.recovery.copies import Copy
 from nodes.recovery.manifest import Backup
 from nodes.recovery.payouts import Doubt, doubt_lost_payouts, list_doubts, trace_dropped
@@ -241,7 +240,6 @@ async def complete_history(
     result.without_password = await end_sessions(store, order.actor)
     if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
         await record_truncation(store, store, order.ordered_at_us, result.ends_at_us, has_lost_log=True)
-        await mark_outdated_accounts(store, day_of(order.ordered_at_us, order.time_zone))
         dropped, copied = trace_dropped(rescue.dropped_postings()), start.copied.head.last_sequence
         await doubt_lost_payouts(store, copied, dropped, witnesses.ledgers, result.ends_at_us)
         result.payouts_in_doubt = await list_doubts(store)

@@ -63,6 +63,7 @@ from nodes.recovery.truncation import record_truncation
 from nodes.storage.copy import current_totals
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import (
+    ACCOUNT_CHECK,
     BANK_TRANSFER,
     CASH_MARK,
     CHAINED,
@@ -571,6 +572,7 @@ TABLE_RULES: Mapping[str, Source | _Rule] = {
     MAIL: _keep_earlier("queued_at_us"),
     WEBHOOK_ENDPOINT: _take_endpoints_back,
     **dict.fromkeys((REAL_ACCOUNT, CORRECTION), _keep_if_saved_in_time),
+    ACCOUNT_CHECK: _empty,  # No check from before a recovery counts.
     BANK_TRANSFER: _take_transfers_back,
     SIGNATURE: _take_signatures_back,
     **dict.fromkeys((PAYOUT_DESTINATION, PAYOUT_RUN), _empty),  # The next rule fills them.

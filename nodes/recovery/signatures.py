@@ -42,6 +42,6 @@ async def list_unsigned(store: GatewayStore, zone: tzinfo) -> list[str]:
         signed = {signature.number for signature in signatures if signature.is_of(closed.get(signature.number))}
         unsigned.append(f"window {following} and any later one at {bank.name}")
         for window in reversed(closed.values()):
-            if window.number < following and window.number not in signed and not window.is_recovered:
+            if max(signed, default=0) < window.number < following and not window.is_recovered:
                 unsigned.append(f"{name_window(window, zone)} at {bank.name}")
     return unsigned

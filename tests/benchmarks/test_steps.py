@@ -21,7 +21,7 @@ UNTIMED_COMMANDS = {
     "they need several banks, or a bank's own ledger": "retire|reconcile|bank confirm|bank recall .*|recall .*"
     "|settlement (confirm|mark|settle)|customer .*",
     "they need records that the history lacks": "indoubt .*|account mark-cash|user revoke-.*"
-    "|payout (abandon|dismiss|resolve|resolve-debits)",
+    "|payout (abandon|confirm-correction|dismiss|resolve|resolve-debits)",
     "they ask for a password": "shell|user passwd",
 }
 UNTIMED_PAGES = {

@@ -54,6 +54,7 @@ from tests.support.every_kind import authorization, order, write_history
 from tests.support.http_api import ENDPOINTS, Customer
 from tests.support.in_process_cluster import BANKS, InProcessCluster
 from tests.support.openapi import current_document
+from tests.support.payout_evidence import backdate_recoveries
 from tests.support.postgres import CLUSTER_ID, PASSWORD, Postgres
 from tests.support.running_cluster import ROOT, RunningCluster
 
@@ -196,6 +197,7 @@ def _go_back(cluster: RunningCluster) -> None:
     cluster.shell("alice", "pay bob@HDFC 0.01 from ICICI")
     cluster.run("down")
     cluster.run("restore", "backups/early", "--yes")
+    backdate_recoveries(cluster.folder)
     shutil.rmtree(cluster.folder / "backups/early")
 
 

@@ -16,6 +16,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.money.payouts import list_payouts, list_runs
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
+from tests.support.payout_evidence import vouch_for_accounts
 from tests.support.running_cluster import RunningCluster
 
 _STALL_IBAN, _LEAVER_IBAN = "NL91ABNA0417164300", "DE02120300000000202051"
@@ -62,6 +63,7 @@ def _import_member(cluster: RunningCluster, row: str) -> None:
 
 
 def _pay_out(cluster: RunningCluster, *options: str) -> None:
+    vouch_for_accounts(cluster.folder)
     cluster.run("payout", "run", "--bank=HDFC", "--out=payouts", "--yes", *options)
 
 

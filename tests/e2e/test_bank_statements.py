@@ -27,6 +27,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.browser import Device, button, confirm, look_at
+from tests.support.payout_evidence import vouch_for_accounts
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 from tests.support.workbooks import xlsx
@@ -520,6 +521,7 @@ def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators
     expect(olga.locator("#owed")).to_contain_text("DE02 1203")
     olga.locator("#owed tr", has_text="m19").get_by_role("link", name="Enter one").click()
     set_iban("m19", ibans[1])
+    vouch_for_accounts(campus.folder)
 
     olga.goto("/payouts/new")
     button(olga, "Propose the run").click()
@@ -550,6 +552,13 @@ def test_operators_with_passkeys_use_every_form_of_the_payouts(campus, operators
     olga.get_by_label("Reason").fill("rejected")
     button(olga, "Resolve").click()
     accept(olga, omar)
+    olga.goto("/payouts/new")
+    expect(button(olga, "Propose the run")).to_have_count(0)  # The debit contradicts the balance that was typed.
+    olga.get_by_role("link", name="type the closing balance").click()
+    look_at(olga, "type-the-balance")
+    olga.get_by_label("Booked closing balance").fill(f"{RealBank(campus).opening:.2f}")
+    button(olga, "Confirm the account").click()
+    expect(olga.locator(".confirmed")).to_be_visible()
     olga.goto("/payouts/new")
     expect(olga.locator(".unusual", has_text=NOTE_TEXTS[Note.FAILED_BEFORE])).to_be_visible()
 
@@ -583,6 +592,7 @@ def test_a_leaver_is_paid_what_a_recall_leaves_and_the_banks_charge_is_booked(ca
     accept(olga, omar)
     look_at(omar, "recall-proposal")
 
+    vouch_for_accounts(campus.folder)
     day = str(date.today() + timedelta(3))
     olga.goto("/payouts/new")
     olga.get_by_label("Execution date").fill(day)
@@ -606,6 +616,7 @@ def test_a_leaver_is_paid_what_a_recall_leaves_and_the_banks_charge_is_booked(ca
     confirm(olga, "the bank's charge")
     accept(olga, omar)
     assert [*json.loads(campus.run("payout", "show", run["id"], "-o", "json"))["run"]["totals"]] == ["sent"]
+    vouch_for_accounts(campus.folder)
     campus.run("payout", "check")
 
 

@@ -17,6 +17,7 @@ from orchestrator.admin.money.payouts import list_payouts
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.databases import alter
+from tests.support.payout_evidence import backdate_recoveries
 from tests.support.running_cluster import call
 from tests.support.timing import wait_until
 
@@ -146,12 +147,16 @@ def test_going_back_keeps_a_downloaded_file_and_freezes_its_accounts_until_staff
     campus.run("account", "deposit", "cafe@UNI", "5", "--reason=forged", "--id=forged")
     campus.run("settlement", "close", "1")
     pay = "payout", "run", "--stalls=1", f"--out={tmp_path}", "--yes", "--no-order-waits"
+    campus.run("down")
+    backdate_recoveries(campus.folder)
+    campus.up()
     upload(campus, 21, 300, last=f"{datetime.now(UTC):%F}")
     campus.run(*pay)
     campus.run("down")
 
     plan = campus.run("recover", "--to", f"{datetime.fromtimestamp(moment_s, UTC):%FT%TZ}", "--yes").stderr
     assert ("bar@UNI, cafe@UNI" in plan, "cluster account withdraw" in plan) == (True, False)
+    backdate_recoveries(campus.folder)
     campus.up()
     upload(campus, 21, 300, last=f"{datetime.now(UTC):%F}")
     bar, cafe = read_payouts().values()

@@ -17,6 +17,7 @@ from nodes.security.passwords import hash_password
 from tests.support import camt
 from tests.support.browser import PHONE, Device, button, look_at
 from tests.support.lost_connection import FAULTS, Form, lose, press_despite, wait_for_outcome
+from tests.support.payout_evidence import vouch_for_accounts
 from tests.support.recalls import accept_recall
 from tests.support.running_cluster import RunningCluster
 
@@ -278,6 +279,7 @@ def test_a_run_starts_once_and_its_window_is_settled_once(cluster, open_page, fa
     cluster.run("user", "iban", name, "--set=NL91ABNA0417164300", "--account-holder=Stall")
     assert cluster.alice.pay("alice@ICICI", "shop@HDFC", str(site.amount), "INR").outcome == "committed"
     cluster.run("settlement", "close", str(window := next(cluster.windows)))
+    vouch_for_accounts(cluster.folder)
 
     page = site.open("dave", f"/payouts/new?bank=HDFC&window={window}")
     page.route("**/progress", lambda route: route.abort())  # It would find the outcome before the form does.

@@ -20,6 +20,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
 from tests.support.browser import PHONE, button, confirm, look_at
+from tests.support.payout_evidence import backdate_recoveries
 from tests.support.running_cluster import RunningCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.cluster]
@@ -81,7 +82,12 @@ def test_the_debits_of_the_lost_run_stop_the_next_one(cluster):
     cluster.run("recover", "--accept-loss", "--yes")
     cluster.run("up")
     assert (balances(cluster), check(cluster)["recovery"]["missing_through"]) == ([15000] * 2, cluster.today)
+    upload(cluster, expect=0)
     pay(cluster, 1, "--yes", "--no-order-waits", expect=1)
+    cluster.run("payout", "confirm-account", "--bank=HDFC", "--balance=9000", expect=1)
+    cluster.run("down")
+    backdate_recoveries(cluster.folder)
+    cluster.run("up")
 
     upload(
         cluster,
@@ -139,7 +145,7 @@ def test_a_recall_stops_the_run_until_it_is_dismissed_and_payments_by_hand_are_r
     upload(cluster, recall)
     assert "cluster payout check" in pay(cluster, 2, "--yes", expect=1).stderr
     [entry] = check(cluster)["entries"]
-    cluster.run("payout", "dismiss", entry["id"], "--reason=withdrawn from bob")
+    cluster.run("payout", "dismiss", entry["id"], "--keep-payouts", "--reason=withdrawn from bob")
     pay(cluster, 2, "--yes")
     [bar] = cluster.report("payout", "show")["payouts"]
     cluster.run("payout", "resolve", "paid-by-hand", bar["id"], "--cash", "--reason=from the till")

@@ -22,6 +22,7 @@ from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.money.payouts import PAYOUT_TIMEOUT_S
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt
+from tests.support.payout_evidence import backdate_recoveries
 from tests.support.replicated import ReplicatedCluster
 from tests.support.repositories import other_disk as other_disk
 from tests.support.repositories import path_in_memory as path_in_memory
@@ -86,12 +87,14 @@ def transfers(result):
 
 
 @pytest.mark.ci
-def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_machine(tmp_path, other_disk):
+def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_machine(tmp_path, other_disk):  # noqa: PLR0915
     out, keys = tmp_path / "out", str(tmp_path / "keys")
     pay = "payout", "run", "--bank=HDFC", f"--out={out}", "--stalls"
     with RunningCluster(tmp_path / "cluster", has_sbi=False) as cluster:
         start(cluster, other_disk / "repository")
         sell(cluster, 1, "12.50")
+        assert "confirm-account" in cluster.run(*pay, "1", "--yes", expect=1).stderr
+        cluster.run("payout", "confirm-account", "--bank=HDFC", "--no-statements")
         shown = cluster.run(*pay, "1", stdin="n\n", expect=1).stderr
         assert all(
             text in shown for text in ("Cafe Mueller", STALL_IBAN, "12.50", NOTE_TEXTS[Note.TRANSLITERATED])
@@ -119,6 +122,7 @@ def test_one_command_pays_a_stall_once_and_its_file_survives_the_loss_of_the_mac
         shutil.rmtree(cluster.folder)
         cluster.folder.mkdir()
         cluster.run("recover", "--keys", keys, "--accept-loss")
+        backdate_recoveries(cluster.folder)
         cluster.run("up")
         cluster.run("backup")
         cluster.run("ship", "--take-over")

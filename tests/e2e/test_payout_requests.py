@@ -31,6 +31,7 @@ def cluster(tmp_path_factory):
         settings = f"    iban: {OPERATORS}\n    account_holder: Union\n"
         config.write_text(re.sub(r"(?m)^  HDFC:\n", rf"\g<0>{settings}", config.read_text()))
         cluster.run("up")
+        cluster.run("payout", "confirm-account", "--bank=HDFC", "--no-statements")
         yield cluster
 
 

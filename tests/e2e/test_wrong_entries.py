@@ -183,6 +183,7 @@ def open_money(cluster, dave):
         preview.run.pain_version = "09"
         preview.payouts.add(state="PAYOUT_STATE_PLANNED", account="lea@HDFC", amount_minor=1)
 
+    cluster.run("payout", "confirm-account", "--bank=HDFC", "--no-statements")
     with cluster.gateway.intercepting("PreviewPayoutRun", edit=add_file):
         yield from forms_at(dave, "/payouts/new?bank=HDFC")
 
@@ -218,6 +219,17 @@ def open_statements(cluster, dave):
     yield upload(statement(camt.booking("2026-12-30", "5", "gap"), opening="77")).with_answer()
     yield from forms_at(dave, "/top-ups", file=b"account,amount\nlea@HDFC,1\n")
     yield from forms_at(dave, "/top-ups/several?verb=dismiss&kind=all")
+
+    def lack_statements(found, final_date):
+        found.statements.confirmable_date, found.statements.final_date = camt.DAY, final_date
+        found.statements.is_current = False
+        found.corrections.add(id="a")
+
+    for final_date in "", camt.DAY:
+        with cluster.gateway.intercepting(
+            "GetPayoutEvidence", edit=lambda it, day=final_date: lack_statements(it, day)
+        ):
+            yield from forms_at(dave, "/payouts/evidence?bank=HDFC")
 
     def add_debit(found):
         found.entries.add(id="a", state=State.PAYOUT_MISMATCH).entry.currency = "INR"

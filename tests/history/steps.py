@@ -24,6 +24,7 @@ from orchestrator.config.paths import ClusterFolder
 from tests.history.cluster import Clients
 from tests.support import camt
 from tests.support.http_api import await_payments
+from tests.support.payout_evidence import vouch_for_accounts
 from tests.support.timing import wait_until
 
 Action = Callable[[Clients, str], Any]
@@ -404,6 +405,7 @@ HISTORY = [
     Step("close-3", close_window(3)),
     once("sign-3", command("books", "3", "--bank=ICICI", "--sign", "--yes", "--by=priya")),
     # The café's payout is sent, lena's is returned, mia's is put back, and mia asks again.
+    once("evidence", lambda clients, _: vouch_for_accounts(clients.cluster.folder)),
     once("stall-run", pay_out("--stalls=3", "--exclude=shop@HDFC"), Kind.WITHDRAWAL),
     once("add-lena", add_user("lena", "HDFC", 700), Kind.OPEN),
     once("add-mia", add_user("mia", "HDFC", 300), Kind.OPEN),

@@ -174,6 +174,10 @@ class _BankTransferStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Ban
     """
     BANK_TRANSFER_STATE_ALREADY_RECORDED: _BankTransferState.ValueType  # 20
     """The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
+    BANK_TRANSFER_STATE_POSSIBLE_RECALL: _BankTransferState.ValueType  # 21
+    """The debit is not marked as a reversal, but may take back a top-up. It stays in the unmatched list, and stops the
+    payouts, until it is dismissed with `take_back_minor` or with `keep_payouts`.
+    """
 
 class BankTransferState(_BankTransferState, metaclass=_BankTransferStateEnumTypeWrapper):
     """What has become of an entry of a statement."""
@@ -233,6 +237,10 @@ account did not exist yet. Only an operator can credit it.
 """
 BANK_TRANSFER_STATE_ALREADY_RECORDED: BankTransferState.ValueType  # 20
 """The entry is a part of a recorded sum, or the sum of recorded parts, so it changes nothing."""
+BANK_TRANSFER_STATE_POSSIBLE_RECALL: BankTransferState.ValueType  # 21
+"""The debit is not marked as a reversal, but may take back a top-up. It stays in the unmatched list, and stops the
+payouts, until it is dismissed with `take_back_minor` or with `keep_payouts`.
+"""
 Global___BankTransferState: _TypeAlias = BankTransferState  # noqa: Y015
 
 @_typing.final
@@ -301,6 +309,8 @@ class StatementPart(_message.Message):
     SEQUENCE_NUMBER_FIELD_NUMBER: _builtins.int
     PREVIOUS_CLOSING_DATE_FIELD_NUMBER: _builtins.int
     FROM_DATE_FIELD_NUMBER: _builtins.int
+    IS_INTERIM_FIELD_NUMBER: _builtins.int
+    CREATED_DATE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of the file, which appears in a refusal."""
     entry_count: _builtins.int
@@ -323,6 +333,12 @@ class StatementPart(_message.Message):
     """The date of a camt.053 statement's previous closing balance (`PRCD`), written `YYYY-MM-DD`. It may be empty."""
     from_date: _builtins.str
     """The first whole day of the period that the statement names (`FrToDt`), written `YYYY-MM-DD`. It may be empty."""
+    is_interim: _builtins.bool
+    """True if the closing balance may precede the end of its day, as in a report from the morning of that day."""
+    created_date: _builtins.str
+    """The day on which the bank has created the statement (`CreDtTm`), written `YYYY-MM-DD`. It may be empty. The gateway
+    uses this field and the previous one to decide through which day the balance is final.
+    """
     def __init__(
         self,
         *,
@@ -336,10 +352,12 @@ class StatementPart(_message.Message):
         sequence_number: _builtins.int = ...,
         previous_closing_date: _builtins.str = ...,
         from_date: _builtins.str = ...,
+        is_interim: _builtins.bool = ...,
+        created_date: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "opening_balance_minor", b"opening_balance_minor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "currency", b"currency", "entry_count", b"entry_count", "from_date", b"from_date", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date", "previous_closing_date", b"previous_closing_date", "sequence_number", b"sequence_number"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "_opening_balance_minor", b"_opening_balance_minor", "closing_balance_minor", b"closing_balance_minor", "closing_date", b"closing_date", "created_date", b"created_date", "currency", b"currency", "entry_count", b"entry_count", "from_date", b"from_date", "is_interim", b"is_interim", "name", b"name", "opening_balance_minor", b"opening_balance_minor", "opening_date", b"opening_date", "previous_closing_date", b"previous_closing_date", "sequence_number", b"sequence_number"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__closing_balance_minor: _TypeAlias = _typing.Literal["closing_balance_minor"]  # noqa: Y015
     _WhichOneofArgType__closing_balance_minor: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]  # noqa: Y015
@@ -513,6 +531,7 @@ class BankStatementEntry(_message.Message):
     COUNTERPARTY_IBAN_FIELD_NUMBER: _builtins.int
     FILE_IDS_FIELD_NUMBER: _builtins.int
     BATCH_NUMBER_FIELD_NUMBER: _builtins.int
+    MAY_BE_RECALL_FIELD_NUMBER: _builtins.int
     booking_date: _builtins.str
     """The booking date, written `YYYY-MM-DD`. It may be empty if the entry is not booked."""
     amount_minor: _builtins.int
@@ -549,6 +568,10 @@ class BankStatementEntry(_message.Message):
     """The transfers of one part that the bank has booked as a single entry have the same number. It is 0 for any other
     transfer.
     """
+    may_be_recall: _builtins.bool
+    """True if a debit may take back a top-up although it has neither mark, for example because its transaction code is
+    `RRTN`. The gateway also sets it for a debit that quotes a member's reference.
+    """
     def __init__(
         self,
         *,
@@ -567,10 +590,11 @@ class BankStatementEntry(_message.Message):
         counterparty_iban: _builtins.str = ...,
         file_ids: _builtins.str = ...,
         batch_number: _builtins.int = ...,
+        may_be_recall: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "may_be_recall", b"may_be_recall", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -946,13 +970,15 @@ class ResolveTransferRequest(_message.Message):
     A debit can only be marked as a settlement or as another debit, and keeps its state.
     """
     keep_payouts: _builtins.bool
-    """True to dismiss a recall without taking anything back from its member's payouts."""
+    """True to dismiss a recall without taking anything back from its member's balance or payouts."""
     take_back_account: _builtins.str
-    """With `take_back_minor`, the account of the leaver from whose owed payouts a recall is taken back, written
+    """With `take_back_minor`, the account from which a recall is taken back, written
     `user@BANK`. Without these two fields, the gateway finds the account and the amount itself.
     """
     take_back_minor: _builtins.int
-    """The amount to take back, in minor units. It can exceed neither the recall nor what the leaver is owed."""
+    """The amount to take back, in minor units. It can exceed neither the recall nor what a leaver is owed. From an open
+    account, at most the available balance is taken.
+    """
     def _unary_response(self) -> ResolveTransferResponse: ...
     def __init__(
         self,
@@ -982,6 +1008,9 @@ class ResolveTransferResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TRANSFER_FIELD_NUMBER: _builtins.int
+    TAKEN_BACK_MINOR_FIELD_NUMBER: _builtins.int
+    taken_back_minor: _builtins.int
+    """What the dismissal has taken back from members, in minor units of the cluster's currency."""
     @_builtins.property
     def transfer(self) -> Global___BankTransfer:
         """The transfer after the call. Check its `state`, because the bank may have declined the deposit."""
@@ -990,10 +1019,11 @@ class ResolveTransferResponse(_message.Message):
         self,
         *,
         transfer: Global___BankTransfer | None = ...,
+        taken_back_minor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["taken_back_minor", b"taken_back_minor", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1047,7 +1077,7 @@ class ResolveTransfersRequest(_message.Message):
     call with a session token, it is ignored and the token's user is recorded instead.
     """
     keep_payouts: _builtins.bool
-    """True to dismiss the recalls without taking anything back from their members' payouts."""
+    """True to dismiss the recalls without taking anything back from their members' balances or payouts."""
     @_builtins.property
     def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChosenTransfer]:
         """From 1 to 10,000 different entries. Either all of them have an account, or none."""
@@ -1077,6 +1107,9 @@ class ResolveTransfersResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DECLINED_FIELD_NUMBER: _builtins.int
+    TAKEN_BACK_MINOR_FIELD_NUMBER: _builtins.int
+    taken_back_minor: _builtins.int
+    """What the dismissal has taken back from members, in minor units of the cluster's currency."""
     @_builtins.property
     def declined(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """The transfers whose deposits the bank has declined. They stay in the unmatched list."""
@@ -1085,10 +1118,11 @@ class ResolveTransfersResponse(_message.Message):
         self,
         *,
         declined: _abc.Iterable[Global___BankTransfer] | None = ...,
+        taken_back_minor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["declined", b"declined"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declined", b"declined", "taken_back_minor", b"taken_back_minor"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

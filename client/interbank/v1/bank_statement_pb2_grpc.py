@@ -110,8 +110,9 @@ class BankStatementServiceServicer:
     def ResolveTransfer(self, request, context):
         """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
-        Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
-        It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+        Dismissing the recall of a top-up takes its amount back from the member's available balance or, if she has left,
+        from what she is owed, as far as that suffices. It is refused with the reason `RECALL_IN_PAYOUT` if the money may
+        be in a run, if the amount is uncertain, or if a withdrawal from her account is waiting for approval.
 
         Errors:
 

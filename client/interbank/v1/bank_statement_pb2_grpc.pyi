@@ -61,8 +61,9 @@ class BankStatementServiceStub:
     ResolveTransfer: _grpc.UnaryUnaryMultiCallable[_bank_statement_pb2.ResolveTransferRequest, _bank_statement_pb2.ResolveTransferResponse]
     """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
-    Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
-    It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+    Dismissing the recall of a top-up takes its amount back from the member's available balance or, if she has left,
+    from what she is owed, as far as that suffices. It is refused with the reason `RECALL_IN_PAYOUT` if the money may
+    be in a run, if the amount is uncertain, or if a withdrawal from her account is waiting for approval.
 
     Errors:
 
@@ -118,8 +119,9 @@ class BankStatementServiceAsyncStub(BankStatementServiceStub):
     ResolveTransfer: _aio.UnaryUnaryMultiCallable[_bank_statement_pb2.ResolveTransferRequest, _bank_statement_pb2.ResolveTransferResponse]  # type: ignore[assignment]
     """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
-    Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
-    It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+    Dismissing the recall of a top-up takes its amount back from the member's available balance or, if she has left,
+    from what she is owed, as far as that suffices. It is refused with the reason `RECALL_IN_PAYOUT` if the money may
+    be in a run, if the amount is uncertain, or if a withdrawal from her account is waiting for approval.
 
     Errors:
 
@@ -196,8 +198,9 @@ class BankStatementServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_bank_statement_pb2.ResolveTransferResponse, _abc.Awaitable[_bank_statement_pb2.ResolveTransferResponse]]:
         """Credits an unmatched transfer to an account, or dismisses it, or says whether a debit is a settlement.
 
-        Dismissing the recall of a leaver's top-up takes its amount back from what she is owed, as far as that suffices.
-        It is refused with the reason `RECALL_IN_PAYOUT` if the money may be in a run, or if the amount is uncertain.
+        Dismissing the recall of a top-up takes its amount back from the member's available balance or, if she has left,
+        from what she is owed, as far as that suffices. It is refused with the reason `RECALL_IN_PAYOUT` if the money may
+        be in a run, if the amount is uncertain, or if a withdrawal from her account is waiting for approval.
 
         Errors:
 

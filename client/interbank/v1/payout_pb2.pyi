@@ -1580,7 +1580,7 @@ class RecoveryReview(_message.Message):
     IS_COVERED_FIELD_NUMBER: _builtins.int
     CONFIRMATION_FIELD_NUMBER: _builtins.int
     missing_through: _builtins.str
-    """The day through which statements must still be imported, written `YYYY-MM-DD`, or empty."""
+    """The `required_date` of the `StatementCoverage` while the statements are not current, and otherwise empty."""
     is_covered: _builtins.bool
     """True if the imported statements show every entry since the history ends."""
     confirmation: _builtins.str
@@ -1616,23 +1616,220 @@ class RecoveryReview(_message.Message):
 Global___RecoveryReview: _TypeAlias = RecoveryReview  # noqa: Y015
 
 @_typing.final
+class StatementCoverage(_message.Message):
+    """Whether the statements of a bank's real account are current enough for a run. Dates are written `YYYY-MM-DD`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUIRED_DATE_FIELD_NUMBER: _builtins.int
+    FINAL_DATE_FIELD_NUMBER: _builtins.int
+    IS_CURRENT_FIELD_NUMBER: _builtins.int
+    CONFIRMED_BY_FIELD_NUMBER: _builtins.int
+    CONFIRMABLE_DATE_FIELD_NUMBER: _builtins.int
+    required_date: _builtins.str
+    """The day for which a run needs a final balance. It is the day before the run is planned, or the day of the last
+    recovery that has lost records if that is later.
+    """
+    final_date: _builtins.str
+    """The last day for which the statements have a final balance. It is empty if no statement has been imported."""
+    is_current: _builtins.bool
+    """True if the statements, or an operator's `ConfirmAccount`, reach `required_date`."""
+    confirmed_by: _builtins.str
+    """The operator whose `ConfirmAccount` stands in for the statements, or empty."""
+    confirmable_date: _builtins.str
+    """The day for which `ConfirmAccount` is accepted now, which is yesterday. It is empty on the day of a recovery."""
+    def __init__(
+        self,
+        *,
+        required_date: _builtins.str = ...,
+        final_date: _builtins.str = ...,
+        is_current: _builtins.bool = ...,
+        confirmed_by: _builtins.str = ...,
+        confirmable_date: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmable_date", b"confirmable_date", "confirmed_by", b"confirmed_by", "final_date", b"final_date", "is_current", b"is_current", "required_date", b"required_date"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StatementCoverage: _TypeAlias = StatementCoverage  # noqa: Y015
+
+@_typing.final
+class OpenCorrection(_message.Message):
+    """A correction of the real account that no statement has filled, and that staff have not confirmed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    DAYS_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The correction's ID."""
+    amount_minor: _builtins.int
+    """What it has added to the balance, in minor units. It may be zero or negative."""
+    reason: _builtins.str
+    """The reason that was given for it."""
+    actor: _builtins.str
+    """The user name of the person who made it."""
+    @_builtins.property
+    def days(self) -> _bank_statement_pb2.StatementGap:
+        """The days whose entries may be missing."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        days: _bank_statement_pb2.StatementGap | None = ...,
+        amount_minor: _builtins.int = ...,
+        reason: _builtins.str = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["days", b"days"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "amount_minor", b"amount_minor", "days", b"days", "id", b"id", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenCorrection: _TypeAlias = OpenCorrection  # noqa: Y015
+
+@_typing.final
+class ConfirmAccountRequest(_message.Message):
+    """The request message of `ConfirmAccount`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BANK_FIELD_NUMBER: _builtins.int
+    DATE_FIELD_NUMBER: _builtins.int
+    CLOSING_BALANCE_MINOR_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    bank: _builtins.str
+    """The bank. Required."""
+    date: _builtins.str
+    """The day that was checked, written `YYYY-MM-DD`. It must be yesterday in the cluster's time zone, or empty."""
+    closing_balance_minor: _builtins.int
+    """The booked closing balance of that day in the online banking, in minor units. It is required if a statement has
+    been imported, and must otherwise be left out.
+    """
+    actor: _builtins.str
+    """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
+    token, it is ignored and the token's user is recorded instead.
+    """
+    def _unary_response(self) -> ConfirmAccountResponse: ...
+    def __init__(
+        self,
+        *,
+        bank: _builtins.str = ...,
+        date: _builtins.str = ...,
+        closing_balance_minor: _builtins.int | None = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "closing_balance_minor", b"closing_balance_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor", "actor", b"actor", "bank", b"bank", "closing_balance_minor", b"closing_balance_minor", "date", b"date"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__closing_balance_minor: _TypeAlias = _typing.Literal["closing_balance_minor"]  # noqa: Y015
+    _WhichOneofArgType__closing_balance_minor: _TypeAlias = _typing.Literal["_closing_balance_minor", b"_closing_balance_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__closing_balance_minor) -> _WhichOneofReturnType__closing_balance_minor | None: ...
+
+Global___ConfirmAccountRequest: _TypeAlias = ConfirmAccountRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmAccountResponse(_message.Message):
+    """The response message of `ConfirmAccount`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATE_FIELD_NUMBER: _builtins.int
+    date: _builtins.str
+    """The day that has been confirmed, written `YYYY-MM-DD`."""
+    def __init__(
+        self,
+        *,
+        date: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["date", b"date"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmAccountResponse: _TypeAlias = ConfirmAccountResponse  # noqa: Y015
+
+@_typing.final
+class ConfirmCorrectionRequest(_message.Message):
+    """The request message of `ConfirmCorrection`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The ID of one of the `corrections` of `GetPayoutEvidenceResponse`. Required."""
+    actor: _builtins.str
+    """The user name of the person who acts. It is required with the operator's certificate. In a call with a session
+    token, it is ignored and the token's user is recorded instead.
+    """
+    reason: _builtins.str
+    """The reason, for the approver and the audit log: up to 140 characters on one line."""
+    def _unary_response(self) -> ConfirmCorrectionResponse: ...
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        actor: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "id", b"id", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmCorrectionRequest: _TypeAlias = ConfirmCorrectionRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmCorrectionResponse(_message.Message):
+    """The response message of `ConfirmCorrection`. It has no fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmCorrectionResponse: _TypeAlias = ConfirmCorrectionResponse  # noqa: Y015
+
+@_typing.final
 class GetPayoutEvidenceRequest(_message.Message):
     """The request message of `GetPayoutEvidence`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     BANK_FIELD_NUMBER: _builtins.int
+    RUN_ID_FIELD_NUMBER: _builtins.int
     bank: _builtins.str
     """The bank. Required."""
+    run_id: _builtins.str
+    """A planned run, whose day decides how far the statements must reach. Without it, today does."""
     def _unary_response(self) -> GetPayoutEvidenceResponse: ...
     def __init__(
         self,
         *,
         bank: _builtins.str = ...,
+        run_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "run_id", b"run_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1648,10 +1845,15 @@ class GetPayoutEvidenceResponse(_message.Message):
     CREDITS_FIELD_NUMBER: _builtins.int
     PAYOUTS_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
+    CORRECTIONS_FIELD_NUMBER: _builtins.int
+    STATEMENTS_FIELD_NUMBER: _builtins.int
+    IS_STOPPED_FIELD_NUMBER: _builtins.int
+    is_stopped: _builtins.bool
+    """True if no run can start, because there are `entries` or `corrections`, or the statements are not current."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_bank_statement_pb2.BankTransfer]:
-        """The open reversals, and the open debits that contradict the payouts, oldest first, up to 5,000. No new run starts
-        while there is one.
+        """The open reversals and possible recalls, and the open debits that contradict the payouts, oldest first, up to
+        5,000.
         """
 
     @_builtins.property
@@ -1666,6 +1868,14 @@ class GetPayoutEvidenceResponse(_message.Message):
     def recovery(self) -> Global___RecoveryReview:
         """It is set until a run has been started after a recovery that has lost records."""
 
+    @_builtins.property
+    def corrections(self) -> _containers.RepeatedCompositeFieldContainer[Global___OpenCorrection]:
+        """The corrections that may hide a recall or a payout, oldest first."""
+
+    @_builtins.property
+    def statements(self) -> Global___StatementCoverage:
+        """It is set if the bank has an IBAN."""
+
     def __init__(
         self,
         *,
@@ -1673,10 +1883,13 @@ class GetPayoutEvidenceResponse(_message.Message):
         credits: _abc.Iterable[_bank_statement_pb2.BankTransfer] | None = ...,
         payouts: _abc.Iterable[Global___Payout] | None = ...,
         recovery: Global___RecoveryReview | None = ...,
+        corrections: _abc.Iterable[Global___OpenCorrection] | None = ...,
+        statements: Global___StatementCoverage | None = ...,
+        is_stopped: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery", "statements", b"statements"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["credits", b"credits", "entries", b"entries", "payouts", b"payouts", "recovery", b"recovery"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["corrections", b"corrections", "credits", b"credits", "entries", b"entries", "is_stopped", b"is_stopped", "payouts", b"payouts", "recovery", b"recovery", "statements", b"statements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

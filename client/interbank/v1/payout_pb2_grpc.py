@@ -119,6 +119,16 @@ class PayoutServiceStub:
                 request_serializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceResponse.FromString,
                 _registered_method=True)
+        self.ConfirmAccount = channel.unary_unary(
+                '/interbank.v1.PayoutService/ConfirmAccount',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.ConfirmAccountRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.ConfirmAccountResponse.FromString,
+                _registered_method=True)
+        self.ConfirmCorrection = channel.unary_unary(
+                '/interbank.v1.PayoutService/ConfirmCorrection',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.ConfirmCorrectionRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.ConfirmCorrectionResponse.FromString,
+                _registered_method=True)
         self.ResolveDebits = channel.unary_unary(
                 '/interbank.v1.PayoutService/ResolveDebits',
                 request_serializer=interbank_dot_v1_dot_payout__pb2.ResolveDebitsRequest.SerializeToString,
@@ -200,7 +210,7 @@ class PayoutServiceServicer:
         window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
+        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -271,7 +281,8 @@ class PayoutServiceServicer:
         - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
         payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
         the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
-        - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
+        - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
+        download, corrections.
         - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
         known to contain the sealed run yet.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -318,6 +329,35 @@ class PayoutServiceServicer:
 
     def GetPayoutEvidence(self, request, context):
         """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmAccount(self, request, context):
+        """Records that an operator has checked the real account, which stands in for a statement through yesterday. If a
+        statement has ever been imported, the request needs yesterday's booked closing balance. It moves no money, and
+        whoever approves a run that relies on it is told so.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the bank is unknown, or the date is not yesterday's.
+        - `FAILED_PRECONDITION`: the bank has no IBAN, a recovery has lost records today, or the balance is missing, is
+        not needed, or differs from the recorded one. The error does not reveal the recorded balance.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ConfirmCorrection(self, request, context):
+        """Records that an open correction hides no recall and no payout, so that it no longer stops the runs. It books
+        nothing, and the correction stays in the reconciliation.
+
+        Errors:
+
+        - `NOT_FOUND`: the correction does not exist.
+        - `FAILED_PRECONDITION`: a statement has filled the correction, or the request is waiting for a second operator
+        (see `ProposalService`).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -422,6 +462,16 @@ def add_PayoutServiceServicer_to_server(servicer, server):
                     servicer.GetPayoutEvidence,
                     request_deserializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceResponse.SerializeToString,
+            ),
+            'ConfirmAccount': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmAccount,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.ConfirmAccountRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.ConfirmAccountResponse.SerializeToString,
+            ),
+            'ConfirmCorrection': grpc.unary_unary_rpc_method_handler(
+                    servicer.ConfirmCorrection,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.ConfirmCorrectionRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.ConfirmCorrectionResponse.SerializeToString,
             ),
             'ResolveDebits': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolveDebits,
@@ -866,6 +916,60 @@ class PayoutService:
             '/interbank.v1.PayoutService/GetPayoutEvidence',
             interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceRequest.SerializeToString,
             interbank_dot_v1_dot_payout__pb2.GetPayoutEvidenceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmAccount(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/ConfirmAccount',
+            interbank_dot_v1_dot_payout__pb2.ConfirmAccountRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.ConfirmAccountResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ConfirmCorrection(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/ConfirmCorrection',
+            interbank_dot_v1_dot_payout__pb2.ConfirmCorrectionRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.ConfirmCorrectionResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -78,7 +78,7 @@ class PayoutServiceStub:
     window is started.
 
     Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
+    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
     """
     StartPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.StartPayoutRunRequest, _payout_pb2.StartPayoutRunResponse]
     """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
@@ -123,7 +123,8 @@ class PayoutServiceStub:
     - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
       payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
       the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
-    - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
+    - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
+      download, corrections.
     - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
       known to contain the sealed run yet.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -158,6 +159,27 @@ class PayoutServiceStub:
     """
     GetPayoutEvidence: _grpc.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutEvidenceRequest, _payout_pb2.GetPayoutEvidenceResponse]
     """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
+    ConfirmAccount: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ConfirmAccountRequest, _payout_pb2.ConfirmAccountResponse]
+    """Records that an operator has checked the real account, which stands in for a statement through yesterday. If a
+    statement has ever been imported, the request needs yesterday's booked closing balance. It moves no money, and
+    whoever approves a run that relies on it is told so.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the bank is unknown, or the date is not yesterday's.
+    - `FAILED_PRECONDITION`: the bank has no IBAN, a recovery has lost records today, or the balance is missing, is
+      not needed, or differs from the recorded one. The error does not reveal the recorded balance.
+    """
+    ConfirmCorrection: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ConfirmCorrectionRequest, _payout_pb2.ConfirmCorrectionResponse]
+    """Records that an open correction hides no recall and no payout, so that it no longer stops the runs. It books
+    nothing, and the correction stays in the reconciliation.
+
+    Errors:
+
+    - `NOT_FOUND`: the correction does not exist.
+    - `FAILED_PRECONDITION`: a statement has filled the correction, or the request is waiting for a second operator
+      (see `ProposalService`).
+    """
     ResolveDebits: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ResolveDebitsRequest, _payout_pb2.ResolveDebitsResponse]
     """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
     No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
@@ -222,7 +244,7 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
     window is started.
 
     Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
+    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
     """
     StartPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.StartPayoutRunRequest, _payout_pb2.StartPayoutRunResponse]  # type: ignore[assignment]
     """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
@@ -267,7 +289,8 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
     - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
       payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
       the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
-    - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
+    - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
+      download, corrections.
     - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
       known to contain the sealed run yet.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -302,6 +325,27 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
     """
     GetPayoutEvidence: _aio.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutEvidenceRequest, _payout_pb2.GetPayoutEvidenceResponse]  # type: ignore[assignment]
     """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
+    ConfirmAccount: _aio.UnaryUnaryMultiCallable[_payout_pb2.ConfirmAccountRequest, _payout_pb2.ConfirmAccountResponse]  # type: ignore[assignment]
+    """Records that an operator has checked the real account, which stands in for a statement through yesterday. If a
+    statement has ever been imported, the request needs yesterday's booked closing balance. It moves no money, and
+    whoever approves a run that relies on it is told so.
+
+    Errors:
+
+    - `INVALID_ARGUMENT`: the bank is unknown, or the date is not yesterday's.
+    - `FAILED_PRECONDITION`: the bank has no IBAN, a recovery has lost records today, or the balance is missing, is
+      not needed, or differs from the recorded one. The error does not reveal the recorded balance.
+    """
+    ConfirmCorrection: _aio.UnaryUnaryMultiCallable[_payout_pb2.ConfirmCorrectionRequest, _payout_pb2.ConfirmCorrectionResponse]  # type: ignore[assignment]
+    """Records that an open correction hides no recall and no payout, so that it no longer stops the runs. It books
+    nothing, and the correction stays in the reconciliation.
+
+    Errors:
+
+    - `NOT_FOUND`: the correction does not exist.
+    - `FAILED_PRECONDITION`: a statement has filled the correction, or the request is waiting for a second operator
+      (see `ProposalService`).
+    """
     ResolveDebits: _aio.UnaryUnaryMultiCallable[_payout_pb2.ResolveDebitsRequest, _payout_pb2.ResolveDebitsResponse]  # type: ignore[assignment]
     """Closes debits that name a payout or a run without matching it, such as those of a run that a recovery has lost.
     No dismissal closes such a debit. The withdrawals, the payouts and the loss must add up to the debits, less the
@@ -405,7 +449,7 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` has entries or lacks statements.
+        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
         """
 
     @_abc_1.abstractmethod
@@ -486,7 +530,8 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         - `FAILED_PRECONDITION`: the run is not sealed, or has no transfer. With the reason `FILE_OBSOLETE`, one of its
           payouts is resolved, in doubt or erased. With `FILE_EXECUTED`, a statement shows that the bank has acted on
           the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
-        - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries.
+        - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
+          download, corrections.
         - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
           known to contain the sealed run yet.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
@@ -539,6 +584,39 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_payout_pb2.GetPayoutEvidenceResponse, _abc.Awaitable[_payout_pb2.GetPayoutEvidenceResponse]]:
         """Returns what stops the payout runs of a bank, and what the first run after a recovery must confirm."""
+
+    @_abc_1.abstractmethod
+    def ConfirmAccount(
+        self,
+        request: _payout_pb2.ConfirmAccountRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_payout_pb2.ConfirmAccountResponse, _abc.Awaitable[_payout_pb2.ConfirmAccountResponse]]:
+        """Records that an operator has checked the real account, which stands in for a statement through yesterday. If a
+        statement has ever been imported, the request needs yesterday's booked closing balance. It moves no money, and
+        whoever approves a run that relies on it is told so.
+
+        Errors:
+
+        - `INVALID_ARGUMENT`: the bank is unknown, or the date is not yesterday's.
+        - `FAILED_PRECONDITION`: the bank has no IBAN, a recovery has lost records today, or the balance is missing, is
+          not needed, or differs from the recorded one. The error does not reveal the recorded balance.
+        """
+
+    @_abc_1.abstractmethod
+    def ConfirmCorrection(
+        self,
+        request: _payout_pb2.ConfirmCorrectionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_payout_pb2.ConfirmCorrectionResponse, _abc.Awaitable[_payout_pb2.ConfirmCorrectionResponse]]:
+        """Records that an open correction hides no recall and no payout, so that it no longer stops the runs. It books
+        nothing, and the correction stays in the reconciliation.
+
+        Errors:
+
+        - `NOT_FOUND`: the correction does not exist.
+        - `FAILED_PRECONDITION`: a statement has filled the correction, or the request is waiting for a second operator
+          (see `ProposalService`).
+        """
 
     @_abc_1.abstractmethod
     def ResolveDebits(

@@ -50,6 +50,7 @@ class State(IntEnum):
     PAYOUT_MISMATCH = 18
     LISTED = 19
     ALREADY_RECORDED = 20
+    POSSIBLE_RECALL = 21
 
 
 DEBIT_STATES = State.DEBIT, State.PAYOUT_SENT
@@ -101,6 +102,8 @@ class StatementEntry(Record, frozen=True):
     """The ID of the payout, or else of the payout run, that the entry names."""
     batch_number: int = 0
     """The same number for the transfers of a statement that the bank booked as one entry, and otherwise 0."""
+    may_be_recall: bool = False
+    """Whether a debit without either mark has the code of a return, or quotes a member's reference."""
 
     @property
     def undoes_transfer(self) -> bool:
@@ -162,6 +165,8 @@ class BankTransfer(Record, frozen=True):
     """True once a credit has been left to staff. They may have sent its money back, so no import credits it."""
     dismissals: str = ""
     """The text form of `answers`, or of `marks`. It is empty for the dismissals of release 3.2 and earlier."""
+    may_be_recall: bool = False
+    """True for a debit that is no reversal, but about which staff must say whether it takes back a top-up."""
 
     @property
     def answers(self) -> list[Answer]:
@@ -226,6 +231,7 @@ def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
         (not (transfer.is_credit or transfer.is_open), State.DEBIT),
         (transfer.is_foreign, State.FOREIGN_CURRENCY),
         (transfer.is_reversal, State.REVERSAL),
+        (transfer.may_be_recall, State.POSSIBLE_RECALL),
         (transfer.is_reversed, State.REVERSED),
         (outcome and not is_worth_repeating(outcome), State.DECLINED),
         (outcome and transfer.account and _is_assigned_elsewhere(transfer, outcome), State.DECLINED),
@@ -257,6 +263,8 @@ def _is_assigned_elsewhere(transfer: BankTransfer, deposit: Decision) -> bool:
 
 def transfer_of(entry: StatementEntry, iban: str, bank: str, currency: str) -> BankTransfer:
     """Return the record of a booked entry, without an ID. ``currency`` is the cluster's."""
+    is_plain_debit = not (entry.is_credit or entry.undoes_transfer or entry.payout_reference)
+    may_be_recall = entry.may_be_recall and is_plain_debit and entry.currency == currency
     return BankTransfer(
         "",
         iban,
@@ -270,11 +278,12 @@ def transfer_of(entry: StatementEntry, iban: str, bank: str, currency: str) -> B
         text_digest="",
         reference=entry.reference,
         is_foreign=entry.currency != currency,
-        is_open=entry.is_credit or entry.undoes_transfer,
+        is_open=entry.is_credit or entry.undoes_transfer or may_be_recall,
         text=entry.text,
         counterparty=entry.counterparty,
         payout_reference=entry.payout_reference,
         has_counterparty_iban=bool(entry.counterparty_iban),
+        may_be_recall=may_be_recall,
     )
 
 
@@ -358,10 +367,10 @@ def _update(record: BankTransfer, stated: BankTransfer) -> BankTransfer:
     """Mark an unresolved record as a reversal, if only a later export says that it is one."""
     if (
         stated.is_reversal
-        and not (record.is_reversal or record.payout_state)
+        and not (record.is_reversal or record.payout_state or record.is_dismissed)
         and (record.is_open or not record.is_credit)
     ):
-        return replace(record, is_reversal=True, is_open=True)
+        return replace(record, is_reversal=True, is_open=True, may_be_recall=False)
     return record
 
 

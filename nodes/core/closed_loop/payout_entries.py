@@ -62,7 +62,8 @@ def may_concern_payouts(transfer: BankTransfer, entry: StatementEntry | None) ->
     if transfer.is_credit and transfer.is_dismissed:
         return False
     is_named = bool(transfer.payout_reference or (entry and entry.payout_reference))
-    return is_named or (not transfer.is_foreign and transfer.is_credit == transfer.is_reversal)
+    is_excluded = transfer.is_foreign or transfer.may_be_recall  # An equal amount must not answer for staff.
+    return is_named or (not is_excluded and transfer.is_credit == transfer.is_reversal)
 
 
 def name_entry(transfer: BankTransfer, entry: StatementEntry | None, runs: Iterable[Run]) -> str:

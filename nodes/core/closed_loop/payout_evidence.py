@@ -1,10 +1,11 @@
 """What speaks against a payment that cannot be undone.
 
     While                                                    nobody can
-    a reversal, or a debit that contradicts the payouts,     plan or start a run of that bank, or download a file
-    is open
-    no run has followed a recovery that lost records         start a run without the statements up to the recovery,
-                                                             and without confirming that no order waits
+    a reversal, a possible recall, or a debit that           plan or start a run of that bank, or download a file
+    contradicts the payouts, is open
+    a correction is neither filled nor confirmed             plan or start a run, or release a new file
+    the statements are not current (`coverage`)              plan or start a run of that bank
+    no run has followed a recovery that lost records         start a run without confirming that no order waits
     a debit may have paid a payout                           put that payout back
     a reversal may have recalled a payout's money            put it back after a return, or pay it out by hand
 
@@ -92,4 +93,4 @@ def may_have_recalled_return(debit: BankTransfer, payout: Payout, returned_minor
 
 def may_recall_top_up(entry: BankTransfer) -> bool:
     """Return whether an entry may take back a top-up of its ``account`` or, if that is empty, of anybody."""
-    return entry.is_reversal and not (entry.is_credit or entry.payout_reference)
+    return (entry.is_reversal or entry.may_be_recall) and not (entry.is_credit or entry.payout_reference)

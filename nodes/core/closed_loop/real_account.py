@@ -28,7 +28,11 @@ class RealAccount(Record, frozen=True):
     skipped_through: str = ""
     """The latest day that an import has perhaps skipped (`nodes.core.closed_loop.equal_credits`)."""
     is_outdated: bool = False
-    """Whether the last day was imported only before a recovery on that day, and may lack a lost run's debit."""
+    """Nothing reads this field, which stored records can have."""
+    final_through: str = ""
+    """The last day for which a statement has a final balance (`nodes.core.closed_loop.coverage`)."""
+    is_final_early: bool = False
+    """True if the bank has created that statement on the evening of that same day."""
 
 
 class Correction(Record, frozen=True):
@@ -44,6 +48,19 @@ class Correction(Record, frozen=True):
     """The first day on which the entries that explain the amount may have been booked."""
     is_filled: bool = False
     """True once a later statement has supplied those entries. The correction then no longer counts."""
+    confirmed_by: str = ""
+    """The operator who has confirmed that it hides no recall and no payout. It stays in the books."""
+
+
+class AccountCheck(Record, frozen=True):
+    """An operator's word that the online banking shows nothing through ``checked_date`` that the records lack."""
+
+    iban: str
+    checked_date: str
+    actor: str
+    has_balance: bool
+    """Whether she has typed that day's closing balance, which is required once a statement has been imported."""
+    balance_minor: int
 
 
 def add_days(day: str, days: int) -> str:

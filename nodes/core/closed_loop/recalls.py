@@ -13,6 +13,11 @@ from nodes.core.closed_loop.payout_resolutions import with_resolution
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, new_payout_id, state_of
 
 
+def take_back_row_id(reversal_id: str) -> str:
+    """Return the idempotency key with which a recall is withdrawn from an open account. It must never change."""
+    return f"recall {reversal_id}"
+
+
 def can_take_back(payout: Payout) -> bool:
     """Return whether a payout's money has left its wallet, and is certainly not on its way to its owner."""
     return state_of(payout) is PayoutState.OWED and not payout.pending_resolution

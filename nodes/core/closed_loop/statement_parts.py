@@ -21,6 +21,9 @@ class Part(Record, frozen=True):
     previous_closing_date: str = ""
     from_date: str = ""
     """The first whole day of the period that the statement names."""
+    created_date: str = ""
+    is_interim: bool = False
+    """Whether the closing balance may precede the end of its day (`nodes.core.closed_loop.coverage`)."""
 
     @property
     def days(self) -> tuple[str, str]:

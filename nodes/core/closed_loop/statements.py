@@ -43,6 +43,7 @@ from nodes.core.closed_loop.bank_transfers import (
 )
 from nodes.core.closed_loop.batch_bookings import regroup
 from nodes.core.closed_loop.corrections import Corrections
+from nodes.core.closed_loop.coverage import with_final_balance
 from nodes.core.closed_loop.equal_credits import (
     NewCredits,
     find_doubted,
@@ -165,6 +166,8 @@ class _Verdict(NamedTuple):
     difference_minor: int = 0
     filled: Sequence[Correction] = ()
     """The corrections that the part fills, and what remains of them."""
+    is_balanced: bool = True
+    """False for an old part that is accepted although its closing balance differs from the recorded one."""
 
 
 class _Books:
@@ -238,9 +241,19 @@ class _Books:
         """Leave to staff the new credits for which the balances do not vouch. Call this after the last part."""
         records = [record for day in self.days.values() for record in day.values()]
         doubted_ids = set(find_doubted(self.news, records, self.present, missing))
+        answered = defaultdict[int, list[BankTransfer]](list)
+        for record in records:
+            if record.may_be_recall and record.is_dismissed:
+                answered[record.amount_minor].append(record)
         for credit in (self.current(credit) for news in self.news for credit in news.credits):
             is_duplicate = credit.is_possible_duplicate or credit.id in doubted_ids
-            self._save([replace(credit, is_possible_duplicate=is_duplicate, is_listed=bool(self.faults))])
+            # Staff could take nothing back for a credit that had not been imported yet.
+            may_be_recalled = any(
+                debit.reference in ("", credit.reference) and debit.booking_date >= credit.booking_date
+                for debit in answered[credit.amount_minor]
+            )
+            is_listed = bool(self.faults) or may_be_recalled
+            self._save([replace(credit, is_possible_duplicate=is_duplicate, is_listed=is_listed)])
 
     # -- the table ----------------------------------------------------------------
 
@@ -287,7 +300,7 @@ class _Books:
             if filled := self.corrections.fill((first, last), new_dates, gap_minor, surplus_minor):
                 return _Verdict(start, filled=filled)
         if self.account and not new and last <= account.imported_through:
-            return _Verdict(start)
+            return _Verdict(start, is_balanced=not gap_minor)
         fault = None
         if part.closing_minor is None or (part.opening_minor is None and not self.account):
             fault = RefusalCode.NO_BALANCE
@@ -389,10 +402,11 @@ class _Books:
             account.sequence_number,
         ):
             account = replace(account, sequence_number=part.sequence_number, numbered_through=last)
+        if verdict.is_balanced and part.closing_minor is not None:
+            account = with_final_balance(account, part, self.today)
         self.account = replace(
             account,
             imported_through=max(last, account.imported_through),
-            is_outdated=account.is_outdated and last < account.imported_through,
             balance_minor=account.balance_minor + change_minor,
         )
 
@@ -417,7 +431,8 @@ class _Books:
 
 def _concerns_wallet(entry: BankTransfer) -> bool:
     """Return whether an entry is a top-up, takes one back, or names a payout."""
-    return bool(entry.payout_reference or (entry.reference if entry.is_credit else entry.is_reversal))
+    may_recall = entry.is_reversal or entry.may_be_recall
+    return bool(entry.payout_reference or (entry.reference if entry.is_credit else may_recall))
 
 
 def _total(entries: Sequence[BankTransfer]) -> int:

@@ -21,6 +21,8 @@ TEXT_MAX = 500
 """The most characters in the operator's explanation of how to top up."""
 MEMO = "Bank transfer of {}"
 """The memo of a transfer's deposit. It is a stored format, which `read_booking_day` parses, so never reword it."""
+RECALL_MEMO = "Bank transfer recalled on {}"
+"""Like `MEMO`, for the withdrawal that takes a transfer back."""
 
 _DIGITS = 12
 _SEPARATORS = re.compile(r"[\s.\-\u2010-\u2015]+")
@@ -68,9 +70,9 @@ def normalize_line(text: str, length_max: int) -> str:
     return line
 
 
-def read_booking_day(memo: str) -> datetime | None:
+def read_booking_day(memo: str, form: str = MEMO) -> datetime | None:
     """Return the booking day of a bank transfer, which its deposit stores only in the memo, or else None."""
     try:
-        return datetime.strptime(memo, MEMO.format("%Y-%m-%d")).replace(tzinfo=UTC)
+        return datetime.strptime(memo, form.format("%Y-%m-%d")).replace(tzinfo=UTC)
     except ValueError:
         return None

@@ -29,7 +29,7 @@ def find_obstacle(transfer: BankTransfer, state: State, *, is_dismissal: bool) -
         return "is a payout that has come back: resolve it under Payouts"
     if is_dismissal:
         return ""
-    if transfer.is_reversal or not is_depositable(transfer):
+    if transfer.is_reversal or not (transfer.is_credit and is_depositable(transfer)):
         return "can never be credited: dismiss it once you have dealt with it"
     return "has already been dismissed" if state is State.DISMISSED else ""
 
@@ -41,6 +41,7 @@ def find_settlement_obstacle(transfer: BankTransfer, state: State, flows: Flows)
         (state is State.CREDITED, "has been credited to a member"),
         (transfer.payout_state or transfer.payout_reference, "concerns a payout"),
         (transfer.is_reversal, "is a reversal"),
+        (transfer.may_be_recall, "may take back a top-up"),
         (transfer.is_reversed, "has been taken back by a reversal"),
         (transfer.is_foreign, "is in a foreign currency"),
         (not any(transfer.bank in pair for pair in pairs), "is at a bank that has no payments with other banks"),

@@ -58,6 +58,8 @@ def describe_memo(payment: PaymentView) -> str:
         return _("Payout")
     if payment.kind == "deposit" and (day := top_up.read_booking_day(payment.memo)):
         return _("Bank transfer of %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
+    if payment.kind == "withdrawal" and (day := top_up.read_booking_day(payment.memo, top_up.RECALL_MEMO)):
+        return _("Bank transfer recalled on %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
     return payment.memo
 
 

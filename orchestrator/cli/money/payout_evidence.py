@@ -51,8 +51,9 @@ def confirm_recovery(gateway: AdminClient, bank: str, zone: ZoneInfo, *, is_conf
 def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
     """List what stops the payouts.
 
-    No new run starts, and no file is handed out, while its bank has an open reversal or a debit that matches no
-    payout. After a recovery that has lost records, the command also lists what the first run must confirm.
+    No new run starts, and no file is handed out, while its bank has an open reversal, a possible recall, an open
+    correction or a debit that matches no payout. A new run also needs the statements through yesterday. After a
+    recovery that has lost records, the command also lists what the first run must confirm.
 
     The exit code is 3 if the payouts of a bank are stopped.
 
@@ -79,7 +80,7 @@ def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
             click.echo(
                 "\n".join(payout_evidence.describe(name, found, config.currency, ZoneInfo(config.time_zone)))
             )
-    if any(map(payout_evidence.is_stopped, banks.values())):
+    if any(found.is_stopped for found in banks.values()):
         sys.exit(DECLINED)
 
 
@@ -89,9 +90,9 @@ def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
     "--take-back",
     "part",
     metavar="ACCOUNT=AMOUNT",
-    help="For one entry, take exactly this amount back from what this leaver is owed.",
+    help="For one entry, take this amount back from this account, as far as it is available.",
 )
-@click.option("--keep-payouts", is_flag=True, help="Take nothing back from any payout.")
+@click.option("--keep-payouts", is_flag=True, help="Take nothing back from any balance or payout.")
 @_reason_option
 @by_option
 @output_option
@@ -106,17 +107,20 @@ def dismiss(
     output: str,
     folder: ClusterFolder,
 ) -> None:
-    """Dismiss reversals that you have dealt with, so that they no longer stop the payouts.
+    """Take recalled top-ups back, and dismiss their reversals, which then no longer stop the payouts.
 
-    Each ENTRY is an ID from `cluster payout check`. First withdraw a recalled top-up from its member with
-    `cluster account withdraw`. If she has left, the dismissal itself takes it back from what she is owed.
+    Each ENTRY is an ID from `cluster payout check`. The amount is taken from the member's available balance, or
+    from what she is owed if she has left. Where the amount is uncertain, as it is for a debit that the bank has
+    not marked as a reversal, pass --take-back or --keep-payouts. It is safe to repeat the command.
 
     \b
     Examples:
-      cluster payout dismiss ENTRY --reason "Withdrawn from the member"
+      cluster payout dismiss ENTRY --reason "Recalled by her bank"
       cluster payout dismiss ENTRY --take-back m4821@UNI=190 --reason "Recalled, less the fee"
+      cluster payout dismiss ENTRY --keep-payouts --reason "Already withdrawn"
     """
     from interbank.deadlines import deadlines
+    from interbank.money import format_money
     from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransferRequest, ResolveTransfersRequest
     from nodes.presentation.payout_evidence import parse_part
     from orchestrator.admin.client import connect_gateway
@@ -135,13 +139,91 @@ def dismiss(
         if stated:
             one = ResolveTransferRequest(id=chosen[0].id, reason=reason, actor=actor, keep_payouts=keep_payouts)
             one.take_back_account, one.take_back_minor = stated.account, stated.amount_minor
-            confirm(lambda: gateway.call(one, deadlines.slow_call_s))
+            taken_minor = confirm(lambda: gateway.call(one, deadlines.slow_call_s)).taken_back_minor
         else:
             several = ResolveTransfersRequest(
                 transfers=chosen, reason=reason, actor=actor, keep_payouts=keep_payouts
             )
-            confirm(lambda: gateway.call(several, deadlines.slow_call_s))
-    print_result(output, f"dismissed: {len(chosen):,}", dismissed=[entry.id for entry in chosen])
+            taken_minor = confirm(lambda: gateway.call(several, deadlines.slow_call_s)).taken_back_minor
+    text = f"dismissed: {len(chosen):,}; taken back: {format_money(taken_minor, config.currency)}"
+    print_result(output, text, dismissed=[entry.id for entry in chosen], taken_back_minor=taken_minor)
+
+
+@click.command("confirm-account")
+@click.option(
+    "--bank",
+    type=fold_bank,
+    metavar="NAME",
+    shell_complete=complete_node,
+    help="The bank whose real account you have checked. It is required if the cluster has several banks.",
+)
+@click.option("--balance", metavar="AMOUNT", help="Yesterday's booked closing balance in your online banking.")
+@click.option(
+    "--no-statements",
+    is_flag=True,
+    help="If no statement was ever imported, confirm that the account shows no recall and no payout whose money is"
+    " still in a wallet.",
+)
+@by_option
+@output_option
+@folder_option
+def confirm_account(
+    *, bank: str | None, balance: str | None, no_statements: bool, actor: str, output: str, folder: ClusterFolder
+) -> None:
+    """Let today's runs start although the real bank has no statement for yesterday.
+
+    Some banks issue no statement for a day without entries. Look up yesterday's booked closing balance in your
+    online banking, and pass it. It must equal the balance to which the imported statements lead.
+
+    \b
+    Examples:
+      cluster payout confirm-account --balance 12345.67
+      cluster payout confirm-account --no-statements
+    """
+    from interbank.v1.payout_pb2 import ConfirmAccountRequest
+    from nodes.bank_statements.transfers import parse_difference
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.config.cluster_yaml import load_config
+
+    if (balance is not None) == no_statements:
+        raise click.UsageError("pass either --balance AMOUNT or --no-statements")
+    config = load_config(folder.config)
+    if not bank and len(config.banks) > 1:
+        raise click.UsageError(f"choose a bank with --bank: {', '.join(config.banks)}")
+    try:
+        balance_minor = None if balance is None else parse_difference(balance, config.currency)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--balance") from None
+    bank = bank or next(iter(config.banks), "")
+    with connect_gateway(config) as gateway:
+        day = gateway.call(ConfirmAccountRequest(bank=bank, closing_balance_minor=balance_minor, actor=actor)).date
+    print_result(output, f"the real account of {bank} is confirmed through {day}", bank=bank, date=day)
+
+
+@click.command("confirm-correction")
+@click.argument("correction_id", metavar="CORRECTION")
+@click.option("--reason", required=True, help="What the correction stands for. It is recorded permanently.")
+@by_option
+@output_option
+@folder_option
+def confirm_correction(*, correction_id: str, reason: str, actor: str, output: str, folder: ClusterFolder) -> None:
+    """Confirm that a correction hides no recall and no payout, so that it no longer stops the payouts.
+
+    CORRECTION is an ID from `cluster payout check`. First read every entry of its days in your online banking, and
+    withdraw any money that was recalled or paid out, and is still in a wallet. Nothing is booked.
+
+    \b
+    Examples:
+      cluster payout confirm-correction CORRECTION --reason "Only the bank's fees are missing"
+    """
+    from interbank.v1.payout_pb2 import ConfirmCorrectionRequest
+    from orchestrator.admin.client import connect_gateway
+    from orchestrator.admin.registry.users import confirm
+    from orchestrator.config.cluster_yaml import load_config
+
+    with connect_gateway(load_config(folder.config)) as gateway:
+        confirm(lambda: gateway.call(ConfirmCorrectionRequest(id=correction_id, reason=reason, actor=actor)))
+    print_result(output, "the correction no longer stops the payouts", confirmed=correction_id)
 
 
 @click.command("resolve-debits")

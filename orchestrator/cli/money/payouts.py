@@ -44,7 +44,13 @@ def payout() -> None:
     """
 
 
-for _command in payout_evidence.check, payout_evidence.dismiss, payout_evidence.resolve_debits:
+for _command in (
+    payout_evidence.check,
+    payout_evidence.confirm_account,
+    payout_evidence.confirm_correction,
+    payout_evidence.dismiss,
+    payout_evidence.resolve_debits,
+):
     payout.add_command(_command)
 
 
@@ -100,9 +106,10 @@ def run_payouts(
 ) -> None:
     """Withdraw the money of the stalls or the members, and save the file for the bank.
 
-    The command shows every payout, the unusual ones first, and asks before it moves money. If the cluster ships
-    off site, it then waits for the next shipment. After an interruption, repeat the command, which finishes that
-    run instead of planning another, or use `cluster payout abandon`.
+    If the bank has an `iban`, first import its statements through yesterday. The command shows every payout, the
+    unusual ones first, and asks before it moves money. If the cluster ships off site, it then waits for the next
+    shipment. After an interruption, repeat the command, which finishes that run instead of planning another, or
+    use `cluster payout abandon`.
 
     The exit code is 3 if a payout that you confirmed had to be left out, and 1 if there is nobody to pay.
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-from orchestrator.output.errors import NEEDS_ATTENTION
+from orchestrator.output.errors import DECLINED, NEEDS_ATTENTION
 from tests.benchmarks.growth.pages import load_s, submit
 from tests.benchmarks.growth.shop import PASSWORD, TIMEOUT_S, require
 from tests.benchmarks.growth.visit import CASHIER, GUEST, MEMBER, OLD_TILL, STAFF, STALL, TILL, Visit
@@ -195,6 +195,7 @@ STEPS = (
     # -- commands that read
     _command("status", NEEDS_ATTENTION),
     _command("doctor", NEEDS_ATTENTION),
+    _command("payout check", DECLINED),
     *map(
         _command,
         (
@@ -222,7 +223,6 @@ STEPS = (
             "settlement show {window}",
             "recall ls",
             "payout ls",
-            "payout check",
             "books",
             "books {window}",
             "apply --dry-run",
@@ -298,6 +298,7 @@ STEPS = (
             "books {window} --sign --allow-unresolved --yes",
             "settlement close {open_window}",
             "user iban {stall} --set {iban} --account-holder Stall",
+            "payout confirm-account --balance={real_balance}",
             "payout run --stalls {open_window} --out {folder}/payouts --yes",
             "payout show",
             "payout download {run} --out {folder}/again",

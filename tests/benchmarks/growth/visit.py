@@ -19,9 +19,12 @@ from uuid import uuid4
 import httpx
 
 from interbank.money import format_money
+from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import THE_BANK
 from nodes.web.base.cookies import till_cookie_name
+from orchestrator.admin.client import connect_gateway
+from orchestrator.config.cluster_yaml import load_config
 from orchestrator.lab.bench.campus import BANK, NEEDLE_NAME, NEEDLE_PAYER, display_names, till_key
 from tests.benchmarks.growth.answers import Answers
 from tests.benchmarks.growth.books import next_statement
@@ -222,6 +225,13 @@ class Visit:
     @property
     def new_link(self) -> str:
         return self.new_url.rpartition("/")[2]
+
+    @cached_property
+    def real_balance(self) -> str:
+        """Yesterday's closing balance of the real account, as a treasurer would type it."""
+        with connect_gateway(load_config(self.shop.folder.config)) as gateway:
+            [account] = gateway.call(ListUnmatchedTransfersRequest(page_size=1)).accounts
+        return f"{Decimal(account.balance_minor) / 100:.2f}"
 
     @cached_property
     def run(self) -> str:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from nodes.common.clock import clock
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, new_payout_id
+from nodes.core.closed_loop.real_account import Correction
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
@@ -32,6 +33,8 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "ListPayouts": {"run_id": _SEALED, "user": "bob", "states": ["PAYOUT_STATE_OPEN"]},
     "DownloadPayoutFile": {"run_id": _SEALED, "actor": "priya"},
     "GetPayoutEvidence": {"bank": "HDFC"},
+    "ConfirmAccount": {"bank": "HDFC", "actor": "priya"},
+    "ConfirmCorrection": _BY_STAFF | {"id": _DEBIT},
     "ResolveDebits": _BY_STAFF
     | {"entry_ids": [_DEBIT], "withdrawals": [{"account": "alice@ICICI", "amount_minor": 1}], "loss_minor": 1},
     "RecordShipment": {"timeline": 1, "serial": 1},
@@ -55,5 +58,6 @@ def make_records() -> GatewayChanges:
     # It belongs to another bank, so that it stops none of the other requests.
     debit = BankTransfer(_DEBIT, iban, "ICICI", "2027-01-05", 2, "INR", False, False, "", "", "")
     debit = replace(debit, payout_reference="lost", payout_state=int(State.PAYOUT_MISMATCH))
+    correction = Correction(_DEBIT, iban, "2027-01-05", 2, "lost", "priya")
     payouts = save_payouts([planned, paid, owed], [plan, sealed], [request])
-    return GatewayChanges(rows=[*payouts.rows, *save_bank_transfers([debit]).rows])
+    return GatewayChanges(rows=[*payouts.rows, *save_bank_transfers([debit], (), [correction]).rows])

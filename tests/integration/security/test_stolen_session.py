@@ -72,6 +72,7 @@ READS = names("""
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("""
     OperatorService/RetryInDoubt OperatorService/AuthorizeChaos ProposalService/RejectProposal
+    PayoutService/ConfirmAccount
     PayoutService/PlanPayoutRun PayoutService/DownloadPayoutFile PaymentRecallService/RejectPaymentRecall
 """)
 """What an operator's session can do without the passkey."""

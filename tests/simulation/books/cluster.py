@@ -51,6 +51,7 @@ from nodes.gateway.services.users.service import AdminService
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.result import RecoveryResult
 from nodes.rpc.context import set_caller
+from nodes.rpc.errors import FailedPrecondition
 from nodes.security.signing_keys import TokenKeys
 from nodes.security.tokens import TokenIssuer
 from nodes.storage import database_at
@@ -174,6 +175,21 @@ class Cluster:
     def request_payout(self, user: str, iban: str) -> None:
         """Let a member ask for her balance."""
         self.call("RequestPayout", by=self.log_in(user), iban=iban, holder=user, password=_PASSWORD)
+
+    def confirm_account(self, balance_minor: int | None) -> bool:
+        """Type yesterday's closing balance, or say that there are no statements. Return False if refused."""
+        try:
+            self.call("ConfirmAccount", bank=BANK, closing_balance_minor=balance_minor, actor="eve")
+        except FailedPrecondition:
+            return False
+        return True
+
+    def confirm_corrections(self) -> int:
+        """Confirm that no open correction hides a recall or a payout, and return their number."""
+        corrections = self.call("GetPayoutEvidence", bank=BANK).corrections
+        for correction in corrections:
+            self.call("ConfirmCorrection", id=correction.id, actor="eve", reason="a test")
+        return len(corrections)
 
     def start_run(self, run_id: str) -> None:
         """Start a planned payout run, or finish it. After a recovery, confirm that no order waits at the bank."""

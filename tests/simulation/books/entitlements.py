@@ -19,13 +19,19 @@ class Transfer:
     member: str
     amount_minor: int
     day: date
-    is_recalled: bool = False
+    recalled_on: date | None = None
     is_recall_known: bool = False
     """Whether the cluster has accepted a statement with the recall."""
     is_sent_back: bool = False
     is_deposited_by_hand: bool = False
+    is_moved: bool = False
     is_reclaimed: bool = False
-    """Whether staff have answered the recall by withdrawing as much of the amount as the member still had."""
+    """Whether the recall has been answered by withdrawing as much of the amount as the member still had."""
+
+    @property
+    def is_recalled(self) -> bool:
+        """Whether the real bank has taken the money back, with or without marking its debit."""
+        return self.recalled_on is not None
 
 
 @dataclass
@@ -60,6 +66,18 @@ class Entitlements:
         """Return the transfers that are still in a wallet, although the cluster knows that they have gone back."""
         recalled = (it for it in self.transfers.values() if it.is_recall_known and not it.is_reclaimed)
         return [transfer for transfer in recalled if self.deposits_of(transfer)]
+
+    def find_unseen_recalls(self, today: date) -> list[Transfer]:
+        """Return the credited transfers that went back before today, although no statement has shown that.
+
+        No balance can reveal the recall of a transfer that has moved, or that staff have deposited by hand.
+        """
+        unseen = (it for it in self.transfers.values() if it.recalled_on and not it.is_recall_known)
+        return [
+            it
+            for it in unseen
+            if it.recalled_on < today and self.deposits_of(it) and not (it.is_moved or it.is_deposited_by_hand)
+        ]
 
     def check_everybody_has_her_money(self, members: Iterable[str]) -> None:
         """Once every entry is resolved, require that each member has got exactly what she has sent."""

@@ -1,4 +1,4 @@
-"""Plays the incidents that could pay somebody twice: recalls, returns to the sender, moved entries and any order.
+"""Plays the incidents that could pay somebody twice: recalls, returns, moved entries and stale statements.
 
 Unlike those of `play`, these staff decide correctly about whatever the cluster lists, because they look into their
 online banking. They upload carelessly, though, and accept any correction. The cluster must do the rest.
@@ -32,6 +32,7 @@ class Incidents(History):
         """The bank's daily files, which keep the dates of their time even if the bank moves an entry later."""
         self._uploaded: set[date] = set()
         self._frozen: set[str] = set()
+        self._recovered_on = date.min
         self._run_totals_minor: set[int] = set()
         self._steps: dict[Callable[[], None], float] = {
             self._send: 6,
@@ -81,6 +82,7 @@ class Incidents(History):
             for entry_id in checks.list_unmatched(self._cluster):
                 self._decide(entry_id, is_final=True)
         checks.require_equal(checks.list_unmatched(self._cluster), {}, "the entries that are left")
+        self._confirm_corrections()
 
     # -- members, and the real bank ---------------------------------------------
 
@@ -100,9 +102,9 @@ class Incidents(History):
         standing = [it for it in self._model.transfers.values() if not (it.is_recalled or it.is_sent_back)]
         if standing:
             transfer = self._random.choice(standing[-6:])
-            transfer.is_recalled = True
-            self._bank.add(self._today, "recall", -transfer.amount_minor, transfer.member)
-            self._note("recalled transfer", transfer)
+            transfer.recalled_on, kind = self._today, self._random.choice(("recall", "unmarked recall"))
+            self._bank.add(self._today, kind, -transfer.amount_minor, transfer.member)
+            self._note(kind, transfer)
 
     def _move_entry(self) -> None:
         """Let the bank give a transfer another date in all later downloads.
@@ -113,6 +115,7 @@ class Incidents(History):
         transfers = (it for it in self._model.transfers.values() if it.day >= first)
         if movable := [it for it in transfers if not (it.is_recalled or it.is_deposited_by_hand)]:
             transfer, day = self._random.choice(movable), self._some_day(first, self._today)
+            transfer.is_moved = True
             self._bank.move(transfer.amount_minor, day)
             self._note("moved entry", (transfer, str(day)))
 
@@ -169,8 +172,7 @@ class Incidents(History):
         transfer = model.transfers[listed.entry.amount_minor]
         self._note("decision", (listed.entry.booking_date, pb.BankTransferState.Name(listed.state), transfer))
         if not listed.entry.is_credit:
-            self._reclaim(transfer)
-            self._cluster.call("ResolveTransfer", id=entry_id, keep_payouts=True, **WHY)
+            self._dismiss_recall(entry_id, transfer)
         elif model.deposits_of(transfer):
             self._dismiss(entry_id, "DEPOSITED_BY_HAND" if transfer.is_deposited_by_hand else "OWN_MONEY")
         elif transfer.is_sent_back or transfer.is_recalled:
@@ -180,7 +182,9 @@ class Incidents(History):
         elif self._random.random() < 0.7:
             self._note(f"sent back, {'declined' if listed.state == pb.BANK_TRANSFER_STATE_DECLINED else 'listed'}")
             transfer.is_sent_back = True
-            self._bank.add(self._today, "sent back", -transfer.amount_minor)
+            self._bank.add(
+                self._today, "sent back", -transfer.amount_minor, self._random.choice(("", transfer.member))
+            )
             if self._random.random() < 0.7:  # Otherwise, staff forget to say so, and the transfer stays listed.
                 self._dismiss(entry_id, "SENT_BACK")
         else:
@@ -194,13 +198,32 @@ class Incidents(History):
         assert others & self._run_totals_minor, f"nothing is wrong with {listed}"
         self._cluster.call("ResolveDebits", entry_ids=[listed.id], loss_minor=listed.entry.amount_minor, **WHY)
 
-    def _reclaim(self, transfer: Transfer) -> None:
-        if self._model.deposits_of(transfer) and not transfer.is_reclaimed:
-            self._unfreeze(transfer.member)
-            amount_minor = min(transfer.amount_minor, self._model.balance_minor(transfer.member))
-            if amount_minor:
-                self._change("WITHDRAWAL", transfer.member, amount_minor)
-            self._model.written_off_minor[transfer.member] += transfer.amount_minor - amount_minor
+    def _dismiss_recall(self, entry_id: str, transfer: Transfer) -> None:
+        """Dismiss a debit, and require that the member has then given back as much of it as she could."""
+        cluster, model, member = self._cluster, self._model, transfer.member
+        is_due = bool(model.deposits_of(transfer)) and not transfer.is_reclaimed
+        before_minor = model.balance_minor(member)
+        due_minor = min(transfer.amount_minor, before_minor) if is_due else 0
+        answer = {"keep_payouts": True}
+        if due_minor:
+            self._unfreeze(member)
+            if self._random.random() < 0.3:
+                self._change("WITHDRAWAL", member, due_minor)
+            else:
+                answer = {"take_back_account": member, "take_back_minor": transfer.amount_minor}
+        try:
+            self._call_through_kill("ResolveTransfer", pb.ResolveTransferRequest(id=entry_id, **WHY))
+            event = "recall taken back by its dismissal"
+        except FailedPrecondition as refusal:
+            checks.require_equal(refusal.reason, "RECALL_IN_PAYOUT", "the reason")
+            cluster.call("ResolveTransfer", id=entry_id, **answer, **WHY)
+            event = "recall taken back with an answer"
+        self._check()
+        checks.require_equal(before_minor - model.balance_minor(member), due_minor, f"what {transfer} takes back")
+        if due_minor:
+            self._note(event)
+        if is_due:
+            model.written_off_minor[member] += transfer.amount_minor - due_minor
             transfer.is_reclaimed = True
 
     def _credit(self, listed: pb.BankTransfer, transfer: Transfer) -> None:
@@ -271,7 +294,7 @@ class Incidents(History):
         self._call_through_kill("ImportStatement", request)
         self._uploaded |= {file.end.day for file in files}
         for entry in entries:
-            if entry.kind == "recall":
+            if entry.kind in ("recall", "unmarked recall"):
                 self._model.transfers[-entry.key.amount_minor].is_recall_known = True
         self._check()
         return True
@@ -288,13 +311,25 @@ class Incidents(History):
         try:
             self._cluster.call(method, request)
         except Killed:
-            self._note("killed upload")
+            self._note("killed upload" if method == "ImportStatement" else "killed dismissal")
             self._cluster.call(method, request)
 
     # -- payouts ----------------------------------------------------------------
 
     def _pay_out(self) -> None:
+        """Prepare a run as the guide says, or else try it with whatever has been uploaded."""
+        if (choice := self._random.random()) < 0.4:
+            self._import([self._download(FIRST_DAY, self._today)])
+        elif choice < 0.7:
+            balance_minor = self._bank.balance_minor(self._today - DAY) if self._has_started() else None
+            self._note("confirmed account" if self._cluster.confirm_account(balance_minor) else "refused balance")
+        self._confirm_corrections()
         self._try_run(meanwhile=self._random.choice((self._upload_days, self._upload_period, self._check)))
+
+    def _confirm_corrections(self) -> None:
+        if all(it.is_recall_known for it in self._model.transfers.values() if it.is_recalled):
+            for _ in range(self._cluster.confirm_corrections()):
+                self._note("confirmed correction")
 
     def _try_run(self, meanwhile: Callable[[], None] = lambda: None) -> bool:
         """Pay out every member who has money, and return False if the cluster stops that."""
@@ -309,9 +344,15 @@ class Incidents(History):
             meanwhile()
             cluster.start_run(run.id)
         except FailedPrecondition as refusal:
-            self._note("run stopped by a recall" if model.find_unanswered_recalls() else "run stopped", refusal)
+            if model.find_unanswered_recalls():
+                self._note("run stopped by a recall", refusal)
+            else:
+                is_stale = model.find_unseen_recalls(self._today)
+                self._note("run stopped by stale statements" if is_stale else "run stopped", refusal)
             return False
         assert not model.find_unanswered_recalls(), f"a run ignores {model.find_unanswered_recalls()}"
+        assert not (unseen := model.find_unseen_recalls(self._today)), f"a run on stale statements pays {unseen}"
+        assert self._recovered_on < self._today, "a run has started on the day of a recovery"
         self._note("paid run")
         cluster.call("DownloadPayoutFile", run_id=run.id, actor="eve")
         payouts = [it for it in cluster.call("ListPayouts", run_id=run.id).payouts if not it.left_out]
@@ -334,4 +375,5 @@ class Incidents(History):
         order = {"payment_id": self._new_id(), "amount_minor": 99_900, "currency": CURRENCY, "account": STALLS[0]}
         self._cluster.call("ChangeAccount", actor="eve", memo="theft", kind="TRANSACTION_KIND_DEPOSIT", **order)
         self._cluster.go_back(moment_us)
+        self._recovered_on = self._today
         self._cluster.back_up()

@@ -48,6 +48,7 @@ class Play(Uploads):
         self._transferred: set[tuple[int, str, str]] = set()
         """The window, the debtor and the creditor of each debt whose real money has moved."""
         self._rejected: list[Payout] = []
+        self._recovered_on = self._confirmed_on = date.min
         self._last_days: dict[int, date] = {}
         self._signatures = Signatures(cluster, random, self._note)
         self._steps: dict[Callable[[], None], float] = {
@@ -333,6 +334,7 @@ class Play(Uploads):
     def _pay_out(self) -> None:
         """Pay out some members. Their balances first get a last digit that no other entry has."""
         cluster, random, self._bank = self._cluster, self._random, self._banks[BANK]
+        is_current = self._show_evidence()
         for account, iban in random.sample([*zip(MEMBERS, IBANS, strict=True)], random.randint(1, 3)):
             odd_minor = (3 - self._model.balances_minor()[account]) % 10
             self._change("DEPOSIT", account, 10 * random.randrange(10, 900) + odd_minor)
@@ -342,8 +344,9 @@ class Play(Uploads):
             run = cluster.call("PlanPayoutRun", bank=BANK, actor="eve").run
         except FailedPrecondition as refusal:
             self._note("stopped run", refusal)
-            assert is_stopped, "nothing speaks against this run"
+            assert is_stopped or not is_current, "nothing speaks against this run"
             return
+        assert is_current is not False, "a run is planned although the statements are not current"
         cluster.commits_left = random.choice((None, random.randrange(8)))
         try:
             cluster.start_run(run.id)
@@ -358,8 +361,32 @@ class Play(Uploads):
         self._rejected += self._bank.execute(self._today, payouts, run.message_id)
         self._back_up()
 
+    def _show_evidence(self) -> bool | None:
+        """Upload the statements, or confirm the account, or do neither.
+
+        Return whether the statements are then current, or None if that depends on what an earlier step has done.
+        """
+        choice, yesterday = self._random.random(), self._today - DAY
+        is_possible = self._recovered_on <= yesterday
+        if choice < 0.6 and self._today >= self._first_day:
+            is_imported = self._import([self._export(self._start)])
+            self._check()
+            return is_possible and (is_imported or None)
+        records = self._records
+        is_stale = not records.end or records.end.day < yesterday
+        if choice < 0.85 and is_stale:
+            balance_minor = self._bank.balance_minor(yesterday) if records.end else None
+            is_right = is_possible and balance_minor in (None, records.balance_minor)
+            checks.require_equal(self._cluster.confirm_account(balance_minor), is_right, "the confirmation")
+            self._note("confirmed account" if is_right else "refused balance")
+            if is_right:
+                self._confirmed_on = self._today
+                return True
+        return None if is_possible and (not is_stale or self._confirmed_on == self._today) else False
+
     def _clear_evidence(self) -> bool:
-        """Accept the recalls and the diverted payouts as losses. Return whether anything else may stop a run."""
+        """Accept the recalls, gaps and diverted payouts as losses. Return whether another entry stops a run."""
+        self._cluster.confirm_corrections()
         for entry in self._cluster.call("GetPayoutEvidence", bank=BANK).entries:
             row = self._records.rows[entry.id]
             if row.entry.kind == "recall":
@@ -370,8 +397,7 @@ class Play(Uploads):
             else:
                 continue
             row.answers.append((self._cluster.now_us, ""))
-        evidence = self._cluster.call("GetPayoutEvidence", bank=BANK)
-        return bool(evidence.entries) or evidence.HasField("recovery")
+        return bool(self._cluster.call("GetPayoutEvidence", bank=BANK).entries)
 
     def _check_payout_movements(self) -> None:
         """Take the transactions since the last check that the test has not ordered for those of payouts."""
@@ -419,7 +445,7 @@ class Play(Uploads):
         self._change("DEPOSIT", MEMBERS[0], 99_900)  # This is what the thief has done.
         moment_us = max(self._random.choices(self._moments_us, k=2))
         self._signatures.recover(self._cluster.go_back(moment_us), moment_us)
-        model = self._model
+        model, self._recovered_on = self._model, self._today
         model.movements = checks.read_movements(self._cluster)
         timely_marks = {key: mark for key, mark in model.cash_marks.items() if mark[0] <= moment_us}
         model.cash_marks = self._backed_up.cash_marks | timely_marks
@@ -438,7 +464,7 @@ class Play(Uploads):
         """Keep the later transactions, which the banks know. Only the gateway knew which of them were cash."""
         self._change("DEPOSIT", MEMBERS[0], 4000, is_cash=True)
         self._signatures.recover(self._cluster.lose_log_tail(), self._shipped_at_us)
-        self._forgotten_through = self._today
+        self._forgotten_through = self._recovered_on = self._today
         if self._model.credited_ids().difference(*(records.rows for records in self._shipped.accounts.values())):
             self._note("lost record of a credit")
         self._model.accounts, self._model.cash = self._shipped.accounts, self._shipped.cash

@@ -139,6 +139,10 @@ class RealBank:
         """Return a random place in a day."""
         return Cut(day, self._random.randint(self.start_of(day).position, self.end_of(day).position))
 
+    def balance_minor(self, day: date) -> int:
+        """Return the closing balance that the online banking shows for a day."""
+        return self._opening_minor + total(count_keys(self.entries[: self.end_of(day).position]))
+
     def export(self, start: Cut, end: Cut) -> File:
         """Return a true file, in which each day's entries are in any order."""
         entries = self.entries[start.position : end.position]

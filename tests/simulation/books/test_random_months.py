@@ -43,9 +43,13 @@ RARE_INCIDENTS = {
     "moved entry",
     "older day after a newer one",
     "paid run",
+    "recall taken back by its dismissal",
+    "recall taken back with an answer",
     "run stopped by a recall",
+    "run stopped by stale statements",
     "sent back, declined",
     "sent back, listed",
+    "unmarked recall",
 }
 
 

@@ -137,6 +137,8 @@ class Uploads(History):
         before, after = self._records, deepcopy(self._records)
         verdicts = [after.add(file) for file in files]
         request = pb.ImportStatementRequest(statement=self._bank.encode(files), actor="eve")
+        for part, file in zip(request.statement.parts, files, strict=True):
+            part.is_interim = file.end < self._bank.end_of(file.end.day)
         preview = self._cluster.call("PreviewStatement", statement=request.statement)
         if is_corrected:
             if verdicts != [False]:

@@ -2,7 +2,9 @@
 
 from msgspec.structs import replace
 
+from nodes.core.closed_loop.real_account import AccountCheck
 from nodes.core.closed_loop.top_up import reference_of
+from nodes.storage.gateway_tables import ACCOUNT_CHECK, save_rows
 from nodes.storage.registry_change import store_registry_change
 
 IBAN = "DE89370400440532013000"
@@ -29,3 +31,10 @@ async def give_iban(state):
     settings = await state.store.registry.newest_banks()
     banks = tuple(replace(bank, iban=IBAN) if bank.name == "HDFC" else bank for bank in settings.banks)
     await store_registry_change(state.store, state.chain, replace(settings, banks=banks))
+
+
+async def vouch_for_account(state):
+    """Let the runs of HDFC start on any day, until the recorded balance changes."""
+    account = await state.store.tables.real_accounts.load(IBAN)
+    check = AccountCheck(IBAN, "2999-12-31", "dave", bool(account), account.balance_minor if account else 0)
+    await state.store.commit(save_rows({ACCOUNT_CHECK: [check]}))

@@ -32,9 +32,10 @@ from nodes.gateway.services.payouts.freezes import status_change
 from nodes.gateway.services.reconciliation.books import Books, find_cut
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage.books import PayoutScope
-from nodes.storage.gateway_tables import save_payouts, save_truncations
+from nodes.storage.gateway_changes import GatewayChanges, RowChange
+from nodes.storage.gateway_tables import ACCOUNT_CHECK, save_payouts, save_truncations
 from tests.support.every_kind import new_id
-from tests.support.gateway.bank_statements import give_iban, statement_of, transfer
+from tests.support.gateway.bank_statements import IBAN, give_iban, statement_of, transfer
 from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
@@ -49,7 +50,7 @@ DONE, REFUSED, CANCELLED = (
 
 
 class Treasury:
-    """alice and bob have `OPENING_MINOR` each at HDFC, and have asked for it."""
+    """alice and bob have `OPENING_MINOR` each at HDFC, and have asked for it. dave has checked the account."""
 
     def __init__(self, desk, bank):
         self.desk, self.bank, self.engine, self.booked = desk, bank, desk.gateway.engine, []
@@ -73,17 +74,25 @@ class Treasury:
     def recall(self, credit):
         return credit | {"is_credit": False, "is_reversal": True}
 
-    async def upload(self, *entries, days_ago=0):
+    async def upload(self, *entries, days_ago=0, **fields):
         self.booked += entries
-        dates = {"opening_date": self.day(9), "closing_date": self.day(days_ago)}
+        dates = {"opening_date": self.day(9), "closing_date": self.day(days_ago)} | fields
         statement = bank_statement_pb2.BankStatement(**statement_of(*self.booked, opening_minor=10**6, **dates))
         request = request_import(statement, (await self.call("PreviewStatement", statement=statement)).transfers)
         request.actor = "root"
         await self.call("ImportStatement", request)
 
-    async def lose_records(self):
-        """Record a recovery today of a history that ended three days ago."""
-        await self.commit(save_truncations([Truncation(1, 1, clock.now_us(), clock.now_us() - 3 * DAY_US)]))
+    async def lose_records(self, days_ago=1):
+        """Record the recovery of a history that ended three days ago."""
+        times_us = (clock.now_us() - days * DAY_US for days in (days_ago, 3))
+        await self.commit(save_truncations([Truncation(1, 1, *times_us)]))
+        await self.forget_check()
+
+    async def forget_check(self):
+        await self.commit(GatewayChanges(rows=[RowChange(ACCOUNT_CHECK, deleted=[IBAN])]))
+
+    async def confirm(self, **fields):
+        return await self.desk.call(self.desk.dave, "ConfirmAccount", bank="HDFC", **fields)
 
     async def evidence(self):
         return await self.call("GetPayoutEvidence", bank="HDFC")
@@ -189,6 +198,7 @@ async def treasury(desk, tmp_path, monkeypatch):
     terms = DestinationSource.MEMBER, now_us, "self", "HDFC", False, now_us
     rows = [PayoutDestination(user, iban, user, *terms) for user, iban in IBANS.items()]
     await treasury.commit(save_payouts(destinations=rows))
+    await treasury.confirm()
     yield treasury
     for bank in banks:
         await bank.state.store.close()

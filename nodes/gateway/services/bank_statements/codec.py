@@ -28,7 +28,7 @@ _PARTS_PER_DAY_MAX = 100
 _TOTAL_MAX = 2**60
 """The limit on all amounts of an upload together, which keeps every sum within 64 bits."""
 _SEQUENCE_NUMBER_MAX = 10**18 - 1
-_PART_DATES = "opening_date", "closing_date", "previous_closing_date", "from_date"
+_PART_DATES = "opening_date", "closing_date", "previous_closing_date", "from_date", "created_date"
 _BANK_REFERENCE_MAX = 70
 _SHOWN_TEXT_MAX = 280
 _DATE_RULE = "must be a date written YYYY-MM-DD"
@@ -85,7 +85,9 @@ def _parse_part(message: pb.StatementPart, entries: list[StatementEntry], curren
     check_field(f"{field}.currency", message.currency in EXPONENTS or not has_balance, "must be a currency")
     balances = (opening_minor, closing_minor) if message.currency == currency else (None, None)
     name = shorten(_one_line(message.name)) or "The statement"
-    part = Part(name, entries, *balances, sequence_number=message.sequence_number, **dates)
+    part = Part(
+        name, entries, *balances, sequence_number=message.sequence_number, is_interim=message.is_interim, **dates
+    )
     check_field(f"{field}.closing_date", bool(part.days[1]) or not has_balance, _DATE_RULE)
     return part
 
@@ -111,7 +113,7 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     parsed = StatementEntry(
         entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference, *order, named_id
     )
-    return replace(parsed, batch_number=entry.batch_number)
+    return replace(parsed, batch_number=entry.batch_number, may_be_recall=entry.may_be_recall)
 
 
 def parse_correction(
@@ -148,7 +150,7 @@ def entry_of(transfer: BankTransfer) -> StatementEntry:
     """Return as much of a recorded transfer's entry as is stored."""
     amount, flags = (transfer.amount_minor, transfer.currency), (transfer.is_credit, True, transfer.is_reversal)
     texts = transfer.bank_reference, transfer.text, transfer.counterparty
-    return StatementEntry(transfer.booking_date, *amount, *flags, *texts)
+    return StatementEntry(transfer.booking_date, *amount, *flags, *texts, may_be_recall=transfer.may_be_recall)
 
 
 def entry_to_proto(entry: StatementEntry, account: str) -> pb.BankStatementEntry:

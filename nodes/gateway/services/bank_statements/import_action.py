@@ -84,7 +84,9 @@ async def _group(engine: PaymentEngine, found: Assessment, due: list[Item]) -> _
             continue
         if transfer.id in declines:
             groups.likely_declined.append(item)
-        is_ordinary = not (transfer.is_reversal or transfer.is_foreign or transfer.payout_state)
+        is_ordinary = transfer.is_credit and not (
+            transfer.is_reversal or transfer.is_foreign or transfer.payout_state
+        )
         if item.is_open and is_ordinary and transfer.id not in due_ids:
             groups.listed.append(item)
     return groups
@@ -146,7 +148,9 @@ def _describe_sums(found: Assessment, groups: _Groups) -> list[Detail]:
             details.append((label, add_up(group)))
     if early := [item for item in groups.booked if item.state is State.BEFORE_START and item.entry.is_credit]:
         details.append(("Before the first statement", f"{add_up(early)}, which the import ignores"))
-    if others := sum(item.state in (State.REVERSAL, State.FOREIGN_CURRENCY) for item in items):
+    if others := sum(
+        item.state in (State.REVERSAL, State.POSSIBLE_RECALL, State.FOREIGN_CURRENCY) for item in items
+    ):
         details.append(("Reversals and foreign currencies", f"{others:,}"))
     if groups.likely_declined:
         cause = "because an account is frozen or closed, or because of the ceiling"
@@ -178,6 +182,7 @@ def _describe_correction(request: pb.ImportStatementRequest, found: Assessment) 
         f"This statement was refused, and a correction of {amount} overrides that. The reason given is:"
         f" {order.reason}. {' '.join(limit([fault.message for fault in found.plan.faults]))} Accept only if the"
         " real bank cannot supply a statement that fits. The import lists its new credits, and credits nobody."
+        " The correction stops the payouts until it is filled or confirmed."
     )
 
 

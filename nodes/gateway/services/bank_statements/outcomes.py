@@ -167,7 +167,7 @@ async def assess(
     compare = partial(asyncio.get_running_loop().run_in_executor, _COMPARER)
     settings = await engine.read(lambda state: state.store.registry.newest_banks())
     statement = await asyncio.to_thread(parse_statement, message, settings, is_stored=is_stored)
-    statement = await _restore_zeros(engine, statement)
+    statement = await _find_possible_recalls(engine, await _restore_zeros(engine, statement))
     recorded, stored = await _read_recorded(engine, statement)
     today = (
         datetime.fromtimestamp(engine.clock.now_us() // 1_000_000, await engine.query(_read_time_zone))
@@ -347,6 +347,29 @@ async def _restore_zeros(engine: PaymentEngine, statement: Statement) -> Stateme
     return replace(statement, parts=parts)
 
 
+async def _find_possible_recalls(engine: PaymentEngine, statement: Statement) -> Statement:
+    """Mark the debits that quote a member's reference. A supplier's reference can have the same form."""
+
+    def find() -> dict[str, set[str]]:
+        debits = (it for it in statement.entries if not (it.is_credit or it.undoes_transfer))
+        return {debit.text: {debit.reference, *find_references(debit.text)} - {""} for debit in debits}
+
+    quoted = await asyncio.get_running_loop().run_in_executor(_COMPARER, find)
+    if not (references := set[str]().union(*quoted.values())):
+        return statement
+    known = {*await _find_accounts(engine, statement.bank, references)}
+    # Staff may have assigned a credit whose reference names no account, or several.
+    earlier = await _read_earlier(engine, statement.iban, references - known, ())
+    known |= {transfer.reference for transfer in earlier if transfer.credited_sequence}
+
+    def mark(entry: StatementEntry) -> StatementEntry:
+        is_quoting = not entry.is_credit and not known.isdisjoint(quoted.get(entry.text, ()))
+        return replace(entry, may_be_recall=True) if is_quoting else entry
+
+    parts = [replace(part, entries=[mark(it) async for it in paced(part.entries)]) for part in statement.parts]
+    return replace(statement, parts=parts)
+
+
 async def match(
     engine: PaymentEngine, message: pb.BankStatement, order: CorrectionOrder | None, *, is_stored: bool = False
 ) -> Assessment:
@@ -357,7 +380,7 @@ async def match(
         async for index, item in paced(enumerate(assessment.items))
         if item.transfer
         and item.state not in (State.CREDITED, State.DISMISSED)
-        and (item.transfer.is_credit or item.transfer.is_reversal)
+        and (item.transfer.is_credit or item.transfer.is_reversal or item.transfer.may_be_recall)
         and is_depositable(item.transfer)
     }
     references = {transfer.reference for transfer in waiting.values() if transfer.reference}
@@ -530,11 +553,18 @@ async def find_recalled(engine: PaymentEngine, reversal: BankTransfer) -> list[I
         paired = await _load_items(state, await reader.load_many([reversal.credit_id]))
         if paired and (paired[0].state is State.CREDITED or not reversal.is_open):
             return paired
-        first_date = add_days(reversal.booking_date, -_RECALL_DAYS)
-        return paired + await _load_items(state, await reader.read_recallable(reversal, first_date, _RECALLED_MAX))
+        return paired + await _load_items(state, await read_recallable(reversal, state))
 
-    is_recall = reversal.is_reversal and not (reversal.is_credit or reversal.is_foreign)
+    is_recall = (reversal.is_reversal or reversal.may_be_recall) and not (
+        reversal.is_credit or reversal.is_foreign
+    )
     return await engine.read(read) if is_recall else []
+
+
+async def read_recallable(reversal: BankTransfer, state: ReadState) -> list[BankTransfer]:
+    """Return the likeliest of the credits in a wallet that a debit may take back."""
+    first_date = add_days(reversal.booking_date, -_RECALL_DAYS)
+    return await state.store.tables.bank_transfers.read_recallable(reversal, first_date, _RECALLED_MAX)
 
 
 async def page_open_items(engine: PaymentEngine, after: tuple[str, str] = ("", "")) -> AsyncGenerator[list[Item]]:

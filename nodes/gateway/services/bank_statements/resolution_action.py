@@ -1,7 +1,7 @@
 """The actions that credit or dismiss listed entries (`nodes.gateway.services.proposals.action`)."""
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
 
 from interbank.money import format_money
 from interbank.names import split_account
@@ -14,7 +14,7 @@ from nodes.core.closed_loop.batches import describe_largest, is_final_decline, s
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
-from nodes.gateway.services.bank_statements.recalls import find_take_backs
+from nodes.gateway.services.bank_statements.recalls import TakeBacks, find_take_backs, refuse_waiting_withdrawals
 from nodes.gateway.services.bank_statements.resolutions import (
     Choice,
     Request,
@@ -29,18 +29,33 @@ from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition
 
+_WITHDRAWS = "The recalled money is withdrawn once, as far as it is available. This cannot be undone."
+
 
 async def _propose_one(request: pb.ResolveTransferRequest, scope: Scope) -> Description:
     refuse_unexplained(await read_choices(scope.engine, request))
+    await _check_new(request, scope)
     return await _describe_one(request, scope.engine)
+
+
+async def _propose_several(request: pb.ResolveTransfersRequest, scope: Scope) -> Description:
+    await _check_new(request, scope)
+    return await _describe_several(request, scope.engine)
+
+
+async def _check_new(request: Request, scope: Scope) -> None:
+    choices = await check_resolution(scope.engine, request)
+    taken = await find_take_backs(scope.engine, request, choices, is_stored=False)
+    refuse_waiting_withdrawals(choices, taken, await scope.list_proposed())
 
 
 async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> Description:
     choice = await _check_one(request, engine)
+    taken = await find_take_backs(engine, request, [choice], is_stored=True)
     details = [
         *_describe_entry(choice),
-        *_describe_effect(choice),
-        *await _describe_take_backs(request, [choice], engine),
+        *_describe_effect(choice, taken),
+        *_describe_take_backs(request, [choice], taken),
         *warn(warn_of_transfer(choice.item.state, choice.transfer.is_credit)),
         ("Reason", parse_reason(request.reason)),
     ]
@@ -58,7 +73,7 @@ async def _check_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) 
 
 def _name_decision(choice: Choice) -> str:
     transfer = choice.transfer
-    noun = "reversal" if transfer.is_reversal else "bank transfer"
+    noun = "reversal" if transfer.is_reversal else "possible recall" if transfer.may_be_recall else "bank transfer"
     subject = f"a {noun} of {format_money(transfer.amount_minor, transfer.currency)} from {transfer.booking_date}"
     if choice.disposition is Disposition.SETTLEMENT:
         return f"Mark {subject} as a settlement between banks"
@@ -87,14 +102,18 @@ def _describe_entry(choice: Choice) -> list[Detail]:
     return details
 
 
-def _describe_effect(choice: Choice) -> list[Detail]:
+def _describe_effect(choice: Choice, taken: TakeBacks) -> list[Detail]:
     if choice.account:
         return [("Account", choice.account), ("Effect", "The account's owner can spend the money immediately.")]
     if choice.marks_debit:
         counts = "counts" if choice.disposition is Disposition.SETTLEMENT else "no longer counts"
         effect = f"No money moves. The debit {counts} as a payment of the debts to other banks."
         return [("Effect", effect), *warn("Check in your online banking whom this debit has paid.")]
-    effect = "No balance changes, and the entry can never be credited. This cannot be undone."
+    effect = (
+        _WITHDRAWS
+        if taken.claims
+        else "No balance changes, and the entry can never be credited. This cannot be undone."
+    )
     if choice.item.state is State.DISMISSED:
         effect = "No money moves. The answer decides in which line of the reconciliation this credit appears."
     details = [("Effect", effect)]
@@ -103,25 +122,37 @@ def _describe_effect(choice: Choice) -> list[Detail]:
     return details
 
 
-async def _describe_take_backs(request: Request, choices: Sequence[Choice], engine: PaymentEngine) -> list[Detail]:
+def _describe_take_backs(request: Request, choices: Sequence[Choice], taken: TakeBacks) -> list[Detail]:
+    def list_sums(parts: Iterable[tuple[str, int]]) -> str:
+        currency, sums = next(it.transfer.currency for it in choices if not it.transfer.is_foreign), Counter[str]()
+        for account, amount_minor in parts:
+            sums[account] += amount_minor
+        return shorten(
+            [f"{format_money(minor, currency)} from {account}" for account, minor in sums.most_common()]
+        )
+
     if request.keep_payouts:
-        return [("Payouts", "Nothing is taken back from them, so any recalled money in a payout is paid out.")]
-    sums = (await find_take_backs(engine, request, choices, engine.clock.now_us())).sum_by_account()
-    if not sums:
-        return []
-    currency = next(choice.transfer.currency for choice in choices if not choice.transfer.is_foreign)
-    texts = [
-        f"{format_money(amount_minor, currency)} from {account}" for account, amount_minor in sums.most_common()
-    ]
-    return [("Taken back", f"{shorten(texts)}, out of what is owed since leaving")]
+        return [("Taken back", "Nothing, so any recalled money in a wallet or in a payout can be paid out.")]
+    details = []
+    if taken.from_payouts:
+        details.append(
+            ("Taken back", f"{list_sums(taken.from_payouts.values())}, out of what is owed since leaving")
+        )
+    if taken.claims:
+        details.append(
+            ("Withdrawn at most", list_sums((it.account, it.amount_minor) for it in taken.claims.values()))
+        )
+        details.append(("Available for that now", list_sums(taken.from_wallets.values()) or "Nothing"))
+    return details
 
 
 async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:
     choices = await check_resolution(engine, request)
     if not (left := [choice for choice in choices if not choice.is_done]):
         raise FailedPrecondition("these entries have already been resolved in this way")
-    title, details = _describe_credits(left) if left[0].account else _describe_dismissals(left)
-    details += await _describe_take_backs(request, left, engine)
+    taken = await find_take_backs(engine, request, left, is_stored=True)
+    title, details = _describe_credits(left) if left[0].account else _describe_dismissals(left, taken)
+    details += _describe_take_backs(request, left, taken)
     if len(left) < len(choices):
         details.append(("Resolved earlier", f"{len(choices) - len(left):,} of the {len(choices):,} entries"))
     return Description(title, [*details, ("Reason", parse_reason(request.reason))])
@@ -140,7 +171,7 @@ def _describe_credits(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
     return f"Credit {total} from the unmatched list", details
 
 
-def _describe_dismissals(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
+def _describe_dismissals(choices: Sequence[Choice], taken: TakeBacks) -> tuple[str, list[Detail]]:
     details = _add_up_by_state(choices)
     if disposition := max(choice.disposition for choice in choices):
         details.append(("The credits are", DISPOSITIONS[disposition]))
@@ -150,7 +181,8 @@ def _describe_dismissals(choices: Sequence[Choice]) -> tuple[str, list[Detail]]:
             recalled[item.entry.currency].append((item.account or "no known account", item.entry.amount_minor))
     for currency, amounts in recalled.items():
         details.append(("Largest recall", describe_largest(amounts, currency)))
-    details.append(("Effect", "No balance changes, and the entries can never be credited. This cannot be undone."))
+    effect = "No balance changes, and the entries can never be credited. This cannot be undone."
+    details.append(("Effect", _WITHDRAWS if taken.claims else effect))
     details += warn(*warn_of_dismissals((choice.item.state, choice.transfer.is_credit) for choice in choices))
     return f"Dismiss {len(choices):,} {'entry' if len(choices) == 1 else 'entries'} of the unmatched list", details
 
@@ -170,13 +202,15 @@ async def _read_premises(request: Request, engine: PaymentEngine, _: Access) -> 
     """Return why each entry that is still to be dismissed is listed. `check_resolution` covers the credits."""
     premises: dict[str, object] = {}
     choices = await check_resolution(engine, request)
-    taken = (await find_take_backs(engine, request, choices, engine.clock.now_us())).by_entry
+    taken = await find_take_backs(engine, request, choices, is_stored=True)
     for choice in choices:
         if not (choice.account or choice.is_done):
             item, transfer = choice.item, choice.transfer
             name = f"the entry {transfer.id} of {transfer.booking_date}"
             listed = int(item.state), int(transfer.disposition), item.recalled_account
-            premises[name] = (*listed, *taken.get(transfer.id, ()))
+            # A balance is no premise, or a member could hold up everybody's payouts by spending.
+            wallet = [claim.account] if (claim := taken.claims.get(transfer.id)) else []
+            premises[name] = (*listed, *taken.from_payouts.get(transfer.id, ()), *wallet)
     return premises
 
 
@@ -223,7 +257,7 @@ RESOLVE_TRANSFER = Action(
 RESOLVE_TRANSFERS = Action(
     pb.ResolveTransfersRequest,
     subject=lambda _: "",
-    describe=lambda request, scope: _describe_several(request, scope.engine),
+    describe=_propose_several,
     restate=_describe_several,
     effect=lambda request: sorted((transfer.id, transfer.account) for transfer in request.transfers),
     premises=_read_premises,

@@ -51,7 +51,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
     read_outcomes,
 )
 from nodes.gateway.services.bank_statements.payouts import Marks, match_recorded_entries
-from nodes.gateway.services.bank_statements.recalls import TakeBacks, find_take_backs
+from nodes.gateway.services.bank_statements.recalls import TakeBacks, find_take_backs, refuse_waiting_withdrawals
 from nodes.gateway.services.bank_statements.resolution_action import RESOLVE_TRANSFER, RESOLVE_TRANSFERS
 from nodes.gateway.services.bank_statements.resolutions import (
     Choice,
@@ -205,47 +205,51 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         self, request: pb.ResolveTransferRequest, context: Context
     ) -> pb.ResolveTransferResponse:
         """Credit a recorded transfer to an account, or dismiss it, or mark a debit."""
-        [transfer] = await encode_items(self._engine, await self._resolve(request))
-        return pb.ResolveTransferResponse(transfer=transfer)
+        items, taken_minor = await self._resolve(request)
+        [transfer] = await encode_items(self._engine, items)
+        return pb.ResolveTransferResponse(transfer=transfer, taken_back_minor=taken_minor)
 
     @runs(RESOLVE_TRANSFERS)
     async def ResolveTransfers(
         self, request: pb.ResolveTransfersRequest, context: Context
     ) -> pb.ResolveTransfersResponse:
         """Credit several recorded transfers to their listed accounts, or dismiss them."""
-        declined = [item for item in await self._resolve(request) if item.state is State.DECLINED]
-        return pb.ResolveTransfersResponse(declined=await encode_items(self._engine, declined))
+        items, taken_minor = await self._resolve(request)
+        declined = await encode_items(self._engine, [item for item in items if item.state is State.DECLINED])
+        return pb.ResolveTransfersResponse(declined=declined, taken_back_minor=taken_minor)
 
-    async def _resolve(self, request: Request) -> list[Item]:
-        """Carry out a request's choices, and return its items as they are afterwards."""
+    async def _resolve(self, request: Request) -> tuple[list[Item], int]:
+        """Carry out a request's choices. Return its items as they are afterwards, and what it has taken back."""
         request.actor = actor_of(current_caller(), request.actor)
         async with self._exclusively():
             choices = await check_resolution(self._engine, request)
-            if not current_approval.get():
+            if not (is_accepted := current_approval.get() is not None):
                 refuse_unexplained(choices)
-            now_us = self._engine.clock.now_us()
-            taken = await find_take_backs(self._engine, request, choices, now_us)
+            taken = await find_take_backs(self._engine, request, choices, is_stored=is_accepted)
+            refuse_waiting_withdrawals(choices, taken, await self._list_proposed())
             for choice in choices:
                 self._audit_choice(choice, request, taken)
             if choices[0].account:
                 # This marks what release 3.2 has listed, which a failed attempt could otherwise make look matched.
                 items = await self._record([choice.item for choice in choices])
                 await self._deposit([(choice.transfer, choice.account) for choice in choices], request.actor)
-                return await self._record_outcomes(items)
+                return await self._record_outcomes(items), 0
+            await taken.withdraw(self._funder)
+            now_us = self._engine.clock.now_us()  # A step back that keeps a dismissal must keep its withdrawal.
             reopened = await reopen_reversals(self._engine, choices)
             items = [
                 it.item.updated(answer(it.transfer, it.item.state, now_us, it.disposition), it.item.outcome)
                 for it in choices
             ]
-            return await self._record(items, reopened, marks=taken.marks)
+            return await self._record(items, reopened, marks=taken.marks(now_us)), taken.total_minor
 
     def _audit_choice(self, choice: Choice, request: Request, taken: TakeBacks) -> None:
         about: dict[str, object] = {"transfer": choice.transfer.id, "account": choice.account}
         about |= {"actor": request.actor, "reason": request.reason}
         if choice.disposition:
             about["disposition"] = choice.disposition.name
-        if choice.transfer.id in taken.by_entry:
-            about["taken_back_from"], about["taken_back_minor"] = taken.by_entry[choice.transfer.id]
+        if part := taken.from_payouts.get(choice.transfer.id) or taken.from_wallets.get(choice.transfer.id):
+            about["taken_back_from"], about["taken_back_minor"] = part
         self._audit.record(current_caller(), "assign_transfer" if choice.account else "dismiss_transfer", **about)
 
     async def retry_declined(self, transfers: Sequence[BankTransfer], actor: str, others: Iterable[str]) -> None:

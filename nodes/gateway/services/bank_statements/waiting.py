@@ -1,14 +1,18 @@
-"""Refuses a statement that cannot follow the account yet, because an earlier statement waits for approval.
+"""Finds the proposals that must be decided before a statement is imported, or before a recall is dismissed.
 
-The balance rule knows only what is recorded. It would report a gap and offer a correction, or would let the later
-statement start the account, after which the earlier one could credit nobody.
+The balance rule knows only what is recorded. While an earlier statement waits, it would report a gap and offer a
+correction, or would let the later statement start the account, after which the earlier one could credit nobody.
 """
 
 from collections.abc import Mapping
 
 from google.protobuf.message import Message
 
+from interbank.names import split_account
 from interbank.v1 import bank_statement_pb2 as pb
+from interbank.v1.account_pb2 import ChangeAccountRequest
+from interbank.v1.funding_pb2 import RunBatchRequest
+from interbank.v1.payment_pb2 import TRANSACTION_KIND_WITHDRAWAL
 from nodes.bank_statements.transfers import closing_part
 from nodes.core.closed_loop.real_account import RealAccount
 from nodes.core.closed_loop.statement_refusals import RefusalCode
@@ -39,6 +43,16 @@ def find_waiting(
                 code=pb.STATEMENT_REFUSAL_CODE_AWAITS_APPROVAL, message=message, proposal_id=proposal_id
             )
     return None
+
+
+def list_withdrawn_accounts(request: Message) -> set[str]:
+    """Return the canonical accounts from which a proposed request withdraws, by hand or from a list."""
+    accounts = []
+    if isinstance(request, ChangeAccountRequest) and request.kind == TRANSACTION_KIND_WITHDRAWAL:
+        accounts = [request.account]
+    elif isinstance(request, RunBatchRequest) and request.batch.kind == TRANSACTION_KIND_WITHDRAWAL:
+        accounts = [row.account for row in request.batch.rows]
+    return {"@".join(parts) for account in accounts if (parts := split_account(account))}
 
 
 def _comes_between(earlier: pb.BankStatement, statement: pb.BankStatement, account: RealAccount | None) -> bool:

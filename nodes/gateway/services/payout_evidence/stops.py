@@ -1,15 +1,18 @@
 """Reads what stops a bank's payout runs (`nodes.core.closed_loop.payout_evidence`), and refuses because of it."""
 
-from datetime import tzinfo
 from typing import NamedTuple
 
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import BankTransfer, digest
 from nodes.core.closed_loop.batches import account_of, shorten
+from nodes.core.closed_loop.coverage import Coverage
 from nodes.core.closed_loop.payout_evidence import day_of, find_unconfirmed, may_recall_top_up
-from nodes.core.closed_loop.real_account import RealAccount
+from nodes.core.closed_loop.payouts import PayoutRun
+from nodes.core.closed_loop.real_account import Correction
+from nodes.core.closed_loop.skipped_days import name_days
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
+from nodes.gateway.services.payout_evidence.coverage import UPLOAD, explain_missing, load_account, read_coverage
 from nodes.gateway.services.proposals.action import Detail, warn
 from nodes.rpc.errors import FailedPrecondition
 
@@ -26,8 +29,6 @@ class Review(NamedTuple):
     """The local date on which the recovered history ends."""
     debits: list[BankTransfer]
     """The debits from ``first_date`` on that concern no payout."""
-    missing_through: str
-    """See `find_missing_statements`."""
     is_covered: bool
     """Whether the statements show every entry from ``first_date`` on."""
 
@@ -43,13 +44,36 @@ def describe_entry(entry: BankTransfer) -> str:
     return f"the {noun} of {format_money(entry.amount_minor, entry.currency)} on {entry.booking_date}"
 
 
+def name_gap(correction: Correction) -> str:
+    """Return the days whose entries a correction may stand for, as a part of a sentence."""
+    return name_days(correction.since_date or correction.booking_date, correction.booking_date)
+
+
+async def read_open_corrections(bank: str, state: ReadState) -> list[Correction]:
+    """Return the corrections that stop a bank's payouts, including those of a real account that it has left."""
+    reader = state.store.tables.real_accounts
+    ibans = [account.iban for account in await reader.read_rows() if account.bank == bank]
+    return [it for iban in ibans for it in await reader.corrections(iban) if not (it.is_filled or it.confirmed_by)]
+
+
 async def require_no_open_entries(bank: str, state: ReadState) -> None:
-    """Raise `FailedPrecondition` if a bank has an open reversal, or an open debit that contradicts its payouts."""
+    """Raise `FailedPrecondition` if an open entry of a bank may mean that money was recalled, or already paid."""
     if entries := await state.store.tables.bank_transfers.read_against_payouts(bank, ENTRIES_MAX):
         # The advice is part of the message, because a refused proposal keeps only that.
         raise FailedPrecondition(
             f"the payouts of {bank} are stopped by {shorten([describe_entry(entry) for entry in entries])}:"
             " resolve these entries first, which Payouts in the console and `cluster payout check` list",
+            reason="PAYOUTS_STOPPED",
+        )
+
+
+async def require_no_open_corrections(bank: str, state: ReadState) -> None:
+    """Raise `FailedPrecondition` if a correction may hide such an entry."""
+    if corrections := await read_open_corrections(bank, state):
+        raise FailedPrecondition(
+            f"the payouts of {bank} are stopped, because a correction for {shorten([*map(name_gap, corrections)])}"
+            f" may hide a recall or a payout: upload the statements of those days {UPLOAD}. If none fills it,"
+            " check those days and confirm the correction, which Payouts and `cluster payout check` list",
             reason="PAYOUTS_STOPPED",
         )
 
@@ -63,8 +87,8 @@ async def check_cash_payout(change: Transaction, state: GatewayState) -> None:
     recalls = await read_recalls(change.payer_bank, state)
     if recall := recalls.get(account_of(change)):
         raise FailedPrecondition(
-            f"{describe_entry(recall)} has recalled a top-up of {account_of(change)}: withdraw that amount without"
-            " paying it out, and dismiss the reversal under Top-ups, before you pay out any cash",
+            f"{describe_entry(recall)} may have recalled a top-up of {account_of(change)}: dismiss it under"
+            " Top-ups, which can take that amount back, before you pay out any cash",
             reason="PAYOUTS_STOPPED",
         )
     if recall := recalls.get(""):
@@ -92,23 +116,20 @@ async def read_recalls(bank: str, state: ReadState) -> dict[str, BankTransfer]:
     return by_account
 
 
-async def require_plannable(bank: str, state: GatewayState) -> Review | None:
-    """Raise `FailedPrecondition` if no new run of a bank may start. Return what its start must confirm."""
+async def require_plannable(bank: str, planned_at_us: int, state: GatewayState) -> Coverage | None:
+    """Raise `FailedPrecondition` if no run that is planned at this time may start. Return its evidence."""
     await require_no_open_entries(bank, state)
-    review = await read_review(bank, state)
-    if review and review.missing_through:
-        raise FailedPrecondition(
-            f"a recovery may have lost payouts of {bank}, which a new run would pay again: first upload the"
-            f" statements from {review.first_date} through {review.missing_through}, under Top-ups in the console"
-            " or with `cluster account deposit-statement`",
-            reason="PAYOUTS_STOPPED",
-        )
-    return review
+    await require_no_open_corrections(bank, state)
+    coverage = await read_coverage(bank, planned_at_us, state)
+    if coverage and not coverage.is_current:
+        raise FailedPrecondition(explain_missing(bank, coverage), reason="PAYOUTS_STOPPED")
+    return coverage
 
 
-async def require_startable(bank: str, confirmation: str, state: GatewayState) -> None:
+async def require_startable(run: PayoutRun, confirmation: str, state: GatewayState) -> None:
     """Like `require_plannable`, but also refuse unless the review is confirmed. Call it in the start's query."""
-    review = await require_plannable(bank, state)
+    await require_plannable(bank := run.bank, run.planned_at_us, state)
+    review = await read_review(bank, state)
     if review and confirmation != review.confirmation:
         problem = "further debits have appeared since it was confirmed" if confirmation else "it is not confirmed"
         raise FailedPrecondition(
@@ -130,7 +151,7 @@ async def read_review(bank: str, state: GatewayState) -> Review | None:
     ends_at_us = min(truncation.ends_at_us for truncation in unconfirmed)
     first_date = day_of(ends_at_us, zone)
     debits = [it for it in await tables.bank_transfers.read_other_debits(bank, first_date) if not it.is_reversal]
-    _, account = await _load_account(bank, state)
+    _, account = await load_account(bank, state)
     corrections = await tables.real_accounts.corrections(account.iban) if account else []
     has_gap = any(it.booking_date >= first_date and not it.is_filled for it in corrections)
     return Review(
@@ -138,29 +159,8 @@ async def read_review(bank: str, state: GatewayState) -> Review | None:
         unconfirmed[-1].recovered_at_us,
         first_date,
         sorted(debits, key=lambda debit: (debit.booking_date, debit.id)),
-        await find_missing_statements(bank, zone, state),
         is_covered=account is not None and account.first_date <= first_date and not has_gap,
     )
-
-
-async def find_missing_statements(bank: str, zone: tzinfo, state: ReadState) -> str:
-    """Return the day of the last recovery that has lost records, unless a bank's statements reach it.
-
-    The result is also empty if there is no such recovery, or if the bank has no IBAN.
-    """
-    truncations = await state.store.tables.truncations()
-    iban, account = await _load_account(bank, state)
-    if not (truncations and iban):
-        return ""
-    day = day_of(truncations[-1].recovered_at_us, zone)
-    return "" if account and account.imported_through >= day and not account.is_outdated else day
-
-
-async def _load_account(bank: str, state: ReadState) -> tuple[str, RealAccount | None]:
-    """Return a bank's IBAN, which may be empty, and its account if a statement has been imported."""
-    settings = await state.store.registry.newest_banks()
-    iban = next((it.iban for it in (settings and settings.banks) or () if it.name == bank), "")
-    return iban, await state.store.tables.real_accounts.load(iban)
 
 
 def describe_review(review: Review) -> list[Detail]:

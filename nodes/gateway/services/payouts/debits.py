@@ -29,7 +29,13 @@ from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bank_statements.outcomes import encode_items, find_items, read_items
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.payout_evidence.stops import ENTRIES_MAX, describe_entry, read_review
+from nodes.gateway.services.payout_evidence.coverage import read_coverage
+from nodes.gateway.services.payout_evidence.stops import (
+    ENTRIES_MAX,
+    describe_entry,
+    read_open_corrections,
+    read_review,
+)
 from nodes.gateway.services.payouts import wallets
 from nodes.gateway.services.payouts.codec import payout_to_proto
 from nodes.gateway.services.payouts.resolutions import Resolver
@@ -48,8 +54,8 @@ _RECORDED_DAYS = 30
 # -- the list -------------------------------------------------------------------
 
 
-async def list_evidence(engine: PaymentEngine, bank: str) -> pb.GetPayoutEvidenceResponse:
-    """Return what stops the runs of a bank, and what staff need to resolve it."""
+async def list_evidence(engine: PaymentEngine, bank: str, planned_at_us: int) -> pb.GetPayoutEvidenceResponse:
+    """Return what stops a bank's run that is planned at this time, and what staff need to resolve it."""
 
     async def encode(transfers: Sequence[BankTransfer]) -> list[bank_statement_pb2.BankTransfer]:
         return await encode_items(engine, await read_items(engine, transfers[:ENTRIES_MAX]))
@@ -62,12 +68,23 @@ async def list_evidence(engine: PaymentEngine, bank: str) -> pb.GetPayoutEvidenc
         payouts = await engine.read(partial(_read_candidates, bank, debits[0].booking_date))
         names = await read_owner_names(engine, {payout.account for payout in payouts})
         response.payouts.extend(payout_to_proto(payout, names[payout.account]) for payout in payouts)
+    for it in await engine.read(partial(read_open_corrections, bank)):
+        days = bank_statement_pb2.StatementGap(
+            first_date=it.since_date or it.booking_date, last_date=it.booking_date
+        )
+        response.corrections.add(
+            id=it.id, days=days, amount_minor=it.amount_minor, reason=it.reason, actor=it.actor
+        )
+    if coverage := await engine.query(partial(read_coverage, bank, planned_at_us)):
+        response.statements.CopyFrom(pb.StatementCoverage(**coverage._asdict()))
+    missing_through = coverage.required_date if coverage and not coverage.is_current else ""
+    response.is_stopped = bool(entries or response.corrections or missing_through)
     if review := await engine.query(partial(read_review, bank)):
         found = pb.RecoveryReview(
             history_ends_at=timestamp_to_proto(review.ends_at_us),
             recovered_at=timestamp_to_proto(review.recovered_at_us),
             debits=await encode(review.debits),
-            missing_through=review.missing_through,
+            missing_through=missing_through,
             is_covered=review.is_covered,
             confirmation=review.confirmation,
         )
@@ -204,7 +221,11 @@ def _check_entries(found: Explanation) -> None:
     for entry in found.entries:
         if not entry.is_open:
             raise FailedPrecondition(f"{describe_entry(entry)} needs no decision, or has already been resolved")
-        if entry.is_foreign or (entry.is_credit and not rules.may_offset_debit(entry)):
+        if (
+            entry.is_foreign
+            or rules.may_recall_top_up(entry)
+            or (entry.is_credit and not rules.may_offset_debit(entry))
+        ):
             raise FailedPrecondition(
                 f"{describe_entry(entry)} cannot be resolved with debits: open it under Top-ups"
             )

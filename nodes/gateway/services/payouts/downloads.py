@@ -16,7 +16,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.payout_evidence.stops import require_no_open_entries
+from nodes.gateway.services.payout_evidence.stops import require_no_open_corrections, require_no_open_entries
 from nodes.gateway.services.payouts.codec import downloads_to_proto
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.rpc.context import current_caller
@@ -59,6 +59,8 @@ class Downloads:
         async def record(state: GatewayState) -> PayoutRun:
             current, _ = await self._load(state.store.tables, run.id)  # Staff may have resolved a payout since.
             await require_no_open_entries(run.bank, state)
+            if not current.downloads:
+                await require_no_open_corrections(run.bank, state)
             if request.HasField("known_downloads") and request.known_downloads != len(downloads_of(current)):
                 raise FailedPrecondition(
                     f"the payout run {run.id} has already been downloaded",

@@ -78,7 +78,7 @@ async def plan(
     if request.execution_date:
         today = day_of(run.planned_at_us, engine.coordinator.time_zone)
         run = replace(run, execution_date=_check_execution_date(request.execution_date, today))
-    await engine.query(partial(require_plannable, run.bank))
+    await engine.query(partial(require_plannable, run.bank, run.planned_at_us))
     payouts = [
         replace(payout, id=new_payout_id(secrets.token_bytes(PAYOUT_ID_BYTES)))
         for payout in await _draft_payouts(engine, access, run, request)

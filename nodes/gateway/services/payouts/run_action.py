@@ -17,7 +17,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.payments.payout_labels import find_month
-from nodes.gateway.services.payout_evidence.stops import describe_review, require_plannable
+from nodes.gateway.services.payout_evidence.coverage import describe_coverage
+from nodes.gateway.services.payout_evidence.stops import describe_review, read_review, require_plannable
 from nodes.gateway.services.payouts.records import read_payouts, require_run
 from nodes.gateway.services.payouts.runs import abandon_run, check_plan, require_started
 from nodes.gateway.services.proposals.action import (
@@ -66,7 +67,9 @@ async def _describe(request: pb.StartPayoutRunRequest, scope: Scope) -> Descript
     if run.started_at_us:  # The books need the bank, which may still be down.
         details += [("Planned by", run.planned_by), *_describe_progress(run, payouts)]
     else:
-        review = await engine.query(partial(require_plannable, run.bank))
+        if coverage := await engine.query(partial(require_plannable, run.bank, run.planned_at_us)):
+            details.append(describe_coverage(coverage))
+        review = await engine.query(partial(read_review, run.bank))
         confirmation = review.confirmation if review else ""
         is_current = request.recovery_confirmation in ("", confirmation)
         check_field("recovery_confirmation", is_current, "is outdated: load the run's page again")

@@ -71,7 +71,7 @@ async def start_run(
     async def mark_started(state: GatewayState) -> PayoutRun:
         _require_records(state)
         if not (run := await check_plan(run_id, state)).started_at_us:
-            await require_startable(run.bank, confirmation, state)
+            await require_startable(run, confirmation, state)
             run = replace(run, started_at_us=clock.now_us(), started_by=actor)
             outdated = void_earlier_plans(run, await state.store.tables.payouts.unsealed_runs())
             await state.store.commit(save_payouts(runs=[run, *outdated]))

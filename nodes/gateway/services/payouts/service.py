@@ -5,14 +5,17 @@ from functools import partial
 
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import payout_pb2_grpc
+from nodes.common.clock import clock
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import check_field, parse_actor
+from nodes.gateway.fields import check_field, parse_actor, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
+from nodes.gateway.services.payout_evidence.coverage import confirm_account
 from nodes.gateway.services.payouts import plans, records
+from nodes.gateway.services.payouts.correction_action import CONFIRM_CORRECTION, confirm_correction
 from nodes.gateway.services.payouts.debit_action import RESOLVE_DEBITS
 from nodes.gateway.services.payouts.debits import list_evidence, resolve_debits
 from nodes.gateway.services.payouts.destinations import SET_PAYOUT_DESTINATION, Destinations
@@ -162,9 +165,36 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self, request: pb.GetPayoutEvidenceRequest, context: Context
     ) -> pb.GetPayoutEvidenceResponse:
         """Return what stops the runs of a bank."""
+        self._check_bank(request.bank)
+        run = await self._engine.read(partial(records.require_run, request.run_id)) if request.run_id else None
+        return await list_evidence(self._engine, request.bank, run.planned_at_us if run else clock.now_us())
+
+    def _check_bank(self, bank: str) -> None:
         banks = sorted(self._access.registry.banks)
-        check_field("bank", request.bank in banks, f"must be one of the cluster's banks: {', '.join(banks)}")
-        return await list_evidence(self._engine, request.bank)
+        check_field("bank", bank in banks, f"must be one of the cluster's banks: {', '.join(banks)}")
+
+    async def ConfirmAccount(
+        self, request: pb.ConfirmAccountRequest, context: Context
+    ) -> pb.ConfirmAccountResponse:
+        """Record that an operator has checked a real account through yesterday."""
+        self._check_bank(request.bank)
+        actor = parse_actor(actor_of(current_caller(), request.actor))
+        balance_minor = request.closing_balance_minor if request.HasField("closing_balance_minor") else None
+        day = await self._engine.query(partial(confirm_account, request.bank, request.date, balance_minor, actor))
+        self._audit.record(current_caller(), "confirm_account", bank=request.bank, date=day, actor=actor)
+        return pb.ConfirmAccountResponse(date=day)
+
+    @runs(CONFIRM_CORRECTION)
+    async def ConfirmCorrection(
+        self, request: pb.ConfirmCorrectionRequest, context: Context
+    ) -> pb.ConfirmCorrectionResponse:
+        """Record that a correction hides no recall and no payout."""
+        actor, reason = parse_actor(actor_of(current_caller(), request.actor)), parse_reason(request.reason)
+        await self._engine.query(partial(confirm_correction, request.id, actor))
+        self._audit.record(
+            current_caller(), "confirm_correction", correction=request.id, actor=actor, reason=reason
+        )
+        return pb.ConfirmCorrectionResponse()
 
     @runs(RESOLVE_DEBITS)
     async def ResolveDebits(self, request: pb.ResolveDebitsRequest, context: Context) -> pb.ResolveDebitsResponse:

@@ -20,7 +20,7 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import Item, page_open_items
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
-from nodes.gateway.services.payout_evidence.stops import find_missing_statements
+from nodes.gateway.services.payout_evidence.coverage import find_missing_since_recovery
 from nodes.gateway.services.payouts.freezes import find_frozen_out
 from nodes.gateway.services.payouts.selection import Selection
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable
@@ -87,10 +87,6 @@ async def judge_shortfalls(
 
     ``settled`` has the IDs of the transfers and the payouts that will have been dealt with by then.
     """
-
-    async def find_missing(bank: str, state: GatewayState) -> str:
-        return await find_missing_statements(bank, state.coordinator.time_zone, state)
-
     others = await read_other_payouts(engine, lacking)
     may_be_refilled = {it.account for it in others if rules.may_add_money(it) and it.id not in settled}
     have_transfers = {
@@ -98,7 +94,8 @@ async def judge_shortfalls(
         for item in await read_open_transfers(engine, lacking)
         if item.transfer and item.transfer.id not in settled and item.state in _WAITING_STATES
     }
-    missing = {bank: await engine.query(partial(find_missing, bank)) for bank in {it.bank for it in lacking}}
+    banks = {payout.bank for payout in lacking}
+    missing = {bank: await engine.query(partial(find_missing_since_recovery, bank)) for bank in banks}
     found = Shortfalls({}, {}, [])
     for payout, lack_minor in lacking.items():
         problem = f"its wallet lacks {format_money(lack_minor, currency)}"
@@ -107,7 +104,10 @@ async def judge_shortfalls(
         elif payout.account in have_transfers:
             found.refused[payout] = f"{problem}: credit or dismiss its waiting bank transfer first"
         elif missing[payout.bank]:
-            found.refused[payout] = f"{problem}: upload the statements through {missing[payout.bank]} first"
+            found.refused[payout] = (
+                f"{problem}: once {missing[payout.bank]} has ended, first upload the statements through that day,"
+                " or confirm the account under Payouts"
+            )
         else:
             found.losses[payout] = lack_minor
     return found

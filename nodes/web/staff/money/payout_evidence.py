@@ -1,4 +1,4 @@
-"""The page that lists what stops a bank's payouts, where an operator resolves the debits that match none."""
+"""The page that lists what stops a bank's payouts, with the forms that resolve debits and confirm the rest."""
 
 from typing import Annotated
 
@@ -72,6 +72,41 @@ async def resolve_debits(
         if not order.entry_ids:
             raise InvalidArgument("tick at least one entry")
         await session.call(console, order, deadlines.slow_call_s)
+        return load_page("/payouts")
+
+
+@router.post("/account", dependencies=[requires_role_for(pb.ConfirmAccountRequest)])
+async def confirm_account(  # noqa: PLR0913, PLR0917 - the fields of the form
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    day: Annotated[str, Form()] = "",
+    balance: Annotated[str, Form()] = "",
+    is_checked: Annotated[bool, Form()] = False,
+    bank: _Bank = "",
+) -> Response:
+    """Record the closing balance that an operator has typed or, without statements, that she has checked."""
+    with errors_in_form(request, "payouts_answer.html.j2"):
+        order, text = pb.ConfirmAccountRequest(bank=bank, date=day), balance.strip()
+        if not is_checked:
+            is_overdrawn = text.startswith(("-", "\N{MINUS SIGN}"))
+            minor = read_amount(text[is_overdrawn:], console.config.currency, "balance", may_be_zero=True)
+            order.closing_balance_minor = -minor if is_overdrawn else minor
+        await session.call(console, order)
+        return load_page("/payouts")
+
+
+@router.post("/correction", dependencies=[requires_role_for(pb.ConfirmCorrectionRequest)])
+async def confirm_correction(
+    request: Request,
+    console: CurrentConsole,
+    session: CurrentSession,
+    correction: Annotated[str, Form()] = "",
+    reason: Annotated[str, Form()] = "",
+) -> Response:
+    """Confirm that a correction hides no recall and no payout, or propose to. It is safe to repeat."""
+    with errors_in_form(request, "payouts_answer.html.j2"):
+        await session.call(console, pb.ConfirmCorrectionRequest(id=correction, reason=reason))
         return load_page("/payouts")
 
 

@@ -83,9 +83,11 @@ async def _preview(console: Console, session: Session, bank: str, window: int) -
     return await session.call(console, query, deadlines.slow_call_s)
 
 
-async def read_evidence(console: Console, session: Session, bank: str) -> pb.GetPayoutEvidenceResponse:
-    """Return what stops the payouts of a bank. Raises `ClientError`."""
-    query = pb.GetPayoutEvidenceRequest(bank=bank)
+async def read_evidence(
+    console: Console, session: Session, bank: str, run_id: str = ""
+) -> pb.GetPayoutEvidenceResponse:
+    """Return what stops a run of a bank, by default a new one. Raises `ClientError`."""
+    query = pb.GetPayoutEvidenceRequest(bank=bank, run_id=run_id)
     return await session.call(console, query, deadlines.slow_call_s)
 
 
@@ -227,7 +229,7 @@ async def _render_run(
     context |= {"proposal": _open_by_run(proposals).get(run_id), "needs_approval": proposals.second_approver}
     is_waiting = run.state == pb.PAYOUT_RUN_STATE_PLANNED or (words.count_open(run) and not run.is_executed)
     context["found"] = (
-        await read_evidence(console, session, run.bank) if is_waiting else pb.GetPayoutEvidenceResponse()
+        await read_evidence(console, session, run.bank, run.id) if is_waiting else pb.GetPayoutEvidenceResponse()
     )
     context["no_order_waits"] = NO_ORDER_WAITS
     context["upload_advice"] = words.advise_upload(run, clock.now_us(), ZoneInfo(console.config.time_zone))

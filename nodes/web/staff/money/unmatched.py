@@ -146,7 +146,7 @@ async def _list_unsettled(
 ) -> list[payout_pb2.Payout]:
     """Return the payouts that may hold the money of an open recall."""
     entry = transfer.entry
-    if not (transfer.is_open and entry.is_reversal and entry.account) or entry.is_credit:
+    if not (transfer.is_open and (entry.is_reversal or entry.may_be_recall) and entry.account) or entry.is_credit:
         return []
     states = map(payout_pb2.PayoutState.ValueType, UNSETTLED)
     query = payout_pb2.ListPayoutsRequest(user=entry.account.partition("@")[0], states=states)

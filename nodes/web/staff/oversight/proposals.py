@@ -83,7 +83,7 @@ async def _read_run(console: Console, session: Session, proposal: pb.Proposal) -
     except NotFound:  # A plan that is not started is deleted.
         return {}
     if run.state == payout_pb2.PAYOUT_RUN_STATE_PLANNED:
-        return {"run": run, "found": await read_evidence(console, session, run.bank)}
+        return {"run": run, "found": await read_evidence(console, session, run.bank, run.id)}
     is_sealed = run.state == payout_pb2.PAYOUT_RUN_STATE_SEALED
     return {"awaits_download": is_sealed and count_open(run) > 0 and not (run.downloads or run.is_executed)}
 

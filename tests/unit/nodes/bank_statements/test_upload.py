@@ -13,6 +13,7 @@ from nodes.bank_statements.transfers import describe_state, fingerprint, parse_d
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX, State
 from nodes.core.models import Reason
+from tests.support import camt
 from tests.support.camt import (
     REPORT,
     balance,
@@ -235,3 +236,37 @@ def test_the_batches_of_joined_pages_have_different_numbers():
     batch = entry(tag("NtryDtls", tag("TxDtls", money("1")) * 2), amount="2")
     found = read(page(1, balance("OPBD", "0", MON), batch, ANNA), page(2, balance("CLBD", "24", MON), batch))
     assert [it.batch_number for it in found.entries] == [1, 1, 0, 2, 2]
+
+
+@pytest.mark.parametrize(
+    ("name", "code", "created", "is_interim"),
+    [
+        ("camt.053.001.02", "CLBD", "", False),
+        ("camt.053.001.02", "CLBD", "2026-03-02T09:00:00+01:00", True),
+        ("camt.053.001.02", "CLBD", "2026-03-02T22:00:00", False),
+        ("camt.053.001.02", "CLBD", "2026-03-03T04:00:00Z", False),
+        ("camt.053.001.02", "ITBD", "2026-03-03T04:00:00Z", True),
+        ("camt.052.001.02", "CLBD", "", True),
+        ("camt.052.001.02", "CLBD", "2026-03-02T22:00:00", True),
+        ("camt.052.001.02", "CLBD", "2026-03-03T04:00:00", False),
+    ],
+)
+@pytest.mark.parametrize("is_in_header", [False, True])
+def test_a_balance_is_interim_unless_its_day_had_ended(name, code, created, is_interim, is_in_header):
+    time, balances = camt.tag("CreDtTm", created), [camt.balance(it, "1", "2026-03-02") for it in ("OPBD", code)]
+    content = (
+        [camt.tag("GrpHdr", time), camt.statement(*balances)]
+        if is_in_header
+        else [camt.statement(time, *balances)]
+    )
+    [part] = read_upload([("file.xml", camt.document(*content, name=name))]).parts
+    assert (part.is_interim, part.created_date) == (is_interim, created[:10])
+
+
+@pytest.mark.parametrize(
+    ("code", "direction", "expected"), [("RRTN", "DBIT", True), ("RRTN", "CRDT", False), ("ESCT", "DBIT", False)]
+)
+def test_a_debit_with_the_code_of_a_return_may_be_a_recall_but_is_no_reversal(code, direction, expected):
+    file = camt.file_of(camt.entry(camt.tag("BkTxCd/Domn/Fmly/SubFmlyCd", code), direction=direction))
+    [found] = read_upload([("file.xml", file)]).entries
+    assert (found.may_be_recall, found.is_reversal, found.is_return) == (expected, False, False)

@@ -443,7 +443,9 @@ def test_the_member_of_a_skipped_day_whose_entries_cancel_is_credited_once_it_is
         ((70, 71), ("", ""), "N"),
     ],
 )
-def test_only_the_banks_numbers_or_references_hold_a_credit_after_a_skipped_day(numbers, bank_references, expected):
+def test_only_the_banks_numbers_or_references_hold_a_credit_after_a_skipped_day(
+    numbers, bank_references, expected
+):
     first, second = (
         entry("anna", 12, day, bank_reference=it) for day, it in zip((4, 6), bank_references, strict=True)
     )
@@ -657,3 +659,15 @@ def test_the_rest_of_a_day_is_not_taken_for_known_entries_whose_references_have_
     account.upload(part(0, FEE, entry("")))
     assert account.upload(rest) == "MAY_REPEAT_ENTRY -20"
     assert account.upload(rest, difference_minor=-20) == "KL"
+
+
+@pytest.mark.parametrize(("is_answered", "expected"), [(True, "LKKN"), (False, "NKKN")])
+def test_a_top_up_that_arrives_after_the_answer_to_its_unmarked_recall_is_left_to_staff(is_answered, expected):
+    account, debit = Account(), entry("anna", -30, 7, may_be_recall=True)
+    account.upload(part(0, entry("ben", day=4)))
+    account.upload(part(50, debit, entry("ben", 9, 7)), difference_minor=30)
+    if is_answered:
+        account.rows = {key: row.dismiss(1) if row.may_be_recall else row for key, row in account.rows.items()}
+    assert (
+        account.upload(part(20, entry("anna", 30, 5), debit, entry("ben", 9, 7), entry("anna", 30, 8))) == expected
+    )

@@ -218,6 +218,17 @@ COMMANDS = {
         "--paid": ("--paid P1", 'payout_ids: "P1"'),
         "--accept-loss": ("--accept-loss 4.50", "loss_minor: 450"),
     }),
+    "payout confirm-account": Command("--balance 12.50", "ConfirmAccountRequest", {
+        **BY,
+        "--bank": ("--bank other", 'bank: "OTHER"'),
+        "--balance": ("", "closing_balance_minor: 1250"),
+        "--no-statements": ("=--no-statements", 'bank: "UNI" actor:'),
+    }),
+    "payout confirm-correction": Command("C1 --reason why", "ConfirmCorrectionRequest", {
+        **BY,
+        **REASON,
+        "correction_id": ("", 'id: "C1"'),
+    }),
     "payout dismiss": Command("E1 --reason why", "ResolveTransferRequest|ResolveTransfersRequest", {
         **BY,
         **REASON,

@@ -189,7 +189,7 @@ async def test_a_reversal_is_listed_once_staff_say_that_its_credit_was_deposited
     assert await office.upload(recall_of(ALICE)) == [State.DEBIT]
     await office.resolve(declined, disposition=Disposition.DEPOSITED_BY_HAND)
     assert await office.upload(recall_of(ALICE)) == [State.REVERSAL]
-    await office.resolve((await office.unmatched())[0])
+    await office.resolve((await office.unmatched())[0], keep_payouts=True)
     await office.resolve(declined, disposition=Disposition.DEPOSITED_BY_HAND)
     assert not await office.unmatched()
 
@@ -233,7 +233,7 @@ async def test_a_debit_loses_its_text_and_its_name_after_90_days_and_no_upload_r
 async def test_a_debit_that_is_already_old_is_stored_without_its_text(office):
     await office.call(
         "ImportStatement",
-        statement=statement_of(transfer(is_credit=False, booking_date="2020-01-01")),
+        statement=statement_of(transfer(is_credit=False, text="fee", booking_date="2020-01-01")),
         actor="dave",
     )
     assert [(row.text, row.counterparty) for row in await office.rows()] == [("", "")]

@@ -57,7 +57,7 @@ async def test_overlapping_statements_credit_each_transfer_once_even_at_the_same
 
 
 async def test_only_booked_credits_in_the_currency_are_credited(office):
-    ignored = transfer(is_credit=False), transfer(is_booked=False), transfer(currency="EUR")
+    ignored = transfer(is_credit=False, text="fee"), transfer(is_booked=False), transfer(currency="EUR")
     assert await office.upload(*ignored) == [State.DEBIT, State.PENDING, State.FOREIGN_CURRENCY]
     [foreign] = await office.unmatched()
     assert await refusal(office.resolve(foreign, "alice@HDFC")) == "FAILED_PRECONDITION"
@@ -208,7 +208,7 @@ async def test_a_reversal_holds_its_credit_and_is_listed_only_if_that_credit_is_
     credit, reversal = await office.unmatched()
     assert await refusal(office.resolve(reversal, "bob@HDFC")) == "FAILED_PRECONDITION"
     await office.resolve(reversal)
-    assert (office.bank.gains(), await office.unmatched()) == ([0, 30], [credit])
+    assert (office.bank.gains(), await office.unmatched()) == ([0, 0], [credit])
 
 
 @pytest.mark.parametrize("is_dismissed", [False, True])
@@ -364,7 +364,7 @@ async def test_the_unmatched_list_has_pages_and_begins_with_the_oldest(office):
 
 
 async def test_the_approver_sees_the_figures_of_the_real_bank(office):
-    entries = transfer("bob"), STRANGER, transfer(day=7, is_credit=False)
+    entries = transfer("bob"), STRANGER, transfer(day=7, is_credit=False, text="fee")
     request = await office.request_for(statement_of(*entries, opening_minor=12338))
     request.earlier_cash_minor = 555
     title, details = await office.describe(request)
@@ -388,7 +388,7 @@ async def test_the_steps_show_what_is_left(office):
         return [proposal_pb2.StepState.Name(step.state).removeprefix("STEP_STATE_") for step in steps]
 
     await office.change_alice(TRANSACTION_KIND_FREEZE)
-    request = await office.prepare(ALICE, BOB, STRANGER, transfer(is_credit=False))
+    request = await office.prepare(ALICE, BOB, STRANGER, transfer(is_credit=False, text="fee"))
     assert await states() == ["LEFT", "LEFT", "LEFT", "SKIPPED"]
     await office.call("ImportStatement", request)
     assert await states() == ["DECLINED", "DONE", "DONE", "SKIPPED"]
@@ -526,7 +526,7 @@ async def test_a_statement_with_bad_parts_is_refused(office, statement, field):
 
 
 async def test_the_disposition_of_a_dismissed_credit_can_be_corrected_and_a_debit_has_none(office):
-    await office.upload(STRANGER, transfer(is_credit=False))
+    await office.upload(STRANGER, transfer(is_credit=False, text="fee"))
     [found], [debit] = await office.unmatched(), [row for row in await office.rows() if not row.is_credit]
     await office.resolve(found, disposition=Disposition.OWN_MONEY)
     request = pb.ResolveTransferRequest(
@@ -604,7 +604,7 @@ async def test_a_credit_from_a_gap_is_held_if_staff_have_already_dismissed_its_r
     after_gap = statement_of(reversal, opening_minor=320)
     await office.call("ImportStatement", await office.request_for(after_gap, correction=GAP))
     [unpaired] = await office.unmatched()
-    await office.resolve(unpaired)
+    await office.resolve(unpaired, keep_payouts=True)
     both_days = statement_of(ALICE, transfer("bob", 300, day=6), reversal)
     await office.call("ImportStatement", await office.request_for(both_days))
     assert office.bank.gains() == [20, 0]

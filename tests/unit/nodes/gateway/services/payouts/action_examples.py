@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from nodes.common.clock import clock
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import Payout, PayoutRun
+from nodes.core.closed_loop.real_account import Correction
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.gateway.action_examples import Example, Refused
 from tests.support.gateway.desk import AS_DAVE
@@ -58,7 +59,18 @@ async def add_debits(desk, _):
     return {}
 
 
+async def add_corrections(desk, _):
+    changes = save_bank_transfers(
+        (), (), [Correction(key * 32, "OURS", "2027-01-05", int(key), "lost", "eve") for key in "12"]
+    )
+    await desk.gateway.engine.query(lambda state: state.store.commit(changes))
+    return {}
+
+
 EXAMPLES = {
+    "ConfirmCorrection": Example(
+        {"id": "1" * 32, "reason": "why"}, {"id": "2" * 32, "reason": "another"}, prepare=add_corrections
+    ),
     "ResolveDebits": Example(
         {
             "entry_ids": ["1" * 32],

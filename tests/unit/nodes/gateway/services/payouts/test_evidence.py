@@ -17,14 +17,17 @@ from nodes.core.closed_loop.payouts import (
     message_id_of,
     new_payout_id,
 )
+from nodes.core.closed_loop.real_account import Correction
 from nodes.core.models import Kind
-from nodes.recovery.bank_transfers import mark_outdated_accounts
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from nodes.web.base.pages import load_templates
+from nodes.web.staff.money.payout_evidence import show_evidence
 from nodes.web.staff.money.payouts import show_run
+from nodes.web.staff.money.unmatched import show_transfer
 from nodes.web.staff.oversight.proposals import show_proposal
 from tests.support.every_kind import new_id
+from tests.support.gateway.bank_statements import IBAN
 from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.funding import OPENING_MINOR
@@ -339,7 +342,7 @@ async def test_staff_can_state_that_an_equal_debit_is_unrelated(treasury):
 async def test_the_first_run_needs_the_statements_and_a_confirmation_of_the_debits(treasury):
     await treasury.lose_records()
     assert await reason_of(treasury.plan()) == STOPPED
-    await treasury.upload(treasury.debit(7, days_ago=4), treasury.debit(8, days_ago=3), days_ago=1)
+    await treasury.upload(treasury.debit(7, days_ago=4), treasury.debit(8, days_ago=3), days_ago=2)
     assert await reason_of(treasury.plan()) == STOPPED
     await treasury.upload()
     run_id, review = await treasury.plan(excluded_accounts=["bob@HDFC"]), (await treasury.evidence()).recovery
@@ -358,18 +361,6 @@ async def test_the_first_run_needs_the_statements_and_a_confirmation_of_the_debi
     assert not (await treasury.evidence()).HasField("recovery")
     await treasury.start(await treasury.plan())
     assert treasury.bank.gains() == [-OPENING_MINOR] * 2
-
-
-@pytest.mark.parametrize("has_new_entry", [False, True])
-async def test_a_statement_from_earlier_on_the_day_of_a_recovery_must_be_uploaded_again(treasury, has_new_entry):
-    await treasury.upload()
-    await treasury.lose_records()
-    await treasury.engine.query(lambda state: mark_outdated_accounts(state.store, treasury.day()))
-    assert await reason_of(treasury.plan()) == STOPPED
-    await treasury.upload(days_ago=1)
-    assert await reason_of(treasury.plan()) == STOPPED
-    await treasury.upload(*[treasury.debit(7)] * has_new_entry)
-    assert await treasury.plan()
 
 
 async def test_a_bank_without_an_iban_needs_only_the_confirmation(treasury):
@@ -480,6 +471,38 @@ async def test_a_run_is_neither_offered_nor_accepted_while_a_recall_stops_it(tre
     assert await find_in_both() == {(True, False)}
     await treasury.call("ResolveTransfer", id=(await treasury.evidence()).entries[0].id, **WHY)
     assert await find_in_both() == {(False, True)}
+
+
+async def test_the_pages_lead_from_stale_statements_to_a_form_that_hides_the_balance(treasury, visit):
+    proposal = await treasury.desk.propose("StartPayoutRun", run_id=await treasury.plan())
+    await treasury.forget_check()
+    assert (await visit(show_evidence, "HDFC")).cssselect("#statements [name=is_checked]")
+    await treasury.upload(treasury.credit(23, days_ago=5), days_ago=5)
+    page = await visit(show_proposal, proposal.id)
+    assert page.cssselect(".outdated a[href$='#statements']")
+    assert not page.cssselect("form[action$='/accept']")
+    [form] = (await visit(show_evidence, "HDFC")).cssselect("#statements form")
+    assert (form.fields["day"], form.fields["balance"]) == (treasury.day(1), None)
+    assert "000.23" not in html.tostring(form, encoding="unicode")
+    await treasury.confirm(closing_balance_minor=10**6 + 23)
+    page = await visit(show_proposal, proposal.id)
+    assert "dave" in page.cssselect(".confirmed")[0].text_content()
+    assert page.cssselect("form[action$='/accept']")
+
+
+async def test_the_pages_offer_the_answers_to_a_correction_and_to_an_unmarked_recall(treasury, visit):
+    await treasury.upload(top_up := treasury.credit(200))
+    await treasury.upload(top_up | {"is_credit": False})
+    correction = Correction("c" * 32, IBAN, treasury.day(1), -200, "<b>", "dave", since_date=treasury.day(3))
+    await treasury.commit(save_bank_transfers((), (), [correction]))
+    page = await visit(show_evidence, "HDFC")
+    [form] = page.cssselect("#corrections form")
+    assert (form.fields["correction"], form.cssselect("b")) == (correction.id, [])
+    entry_id = page.cssselect("#reversals tbody a")[0].get("href").rpartition("/")[2]
+    page = await visit(show_transfer, entry_id)
+    [form] = page.forms
+    assert form.fields["take_back_account"] == "alice@HDFC"
+    assert form.cssselect("details[open] [name=keep_payouts]")
 
 
 @pytest.mark.slow

@@ -1,16 +1,23 @@
-"""A recalled top-up is taken back from what a leaver is owed, so that no run pays it out."""
+"""A recalled top-up is taken back from a wallet, or from what a leaver is owed, so that no run pays it out."""
+
+from unittest.mock import AsyncMock
+from uuid import uuid4
 
 import pytest
 from msgspec.structs import replace
 
 from interbank.v1 import payout_pb2 as pb
+from interbank.v1.bank_statement_pb2 import BANK_TRANSFER_STATE_POSSIBLE_RECALL
 from nodes.core.closed_loop.reconciliation import Line
+from nodes.core.closed_loop.top_up import reference_of
 from nodes.core.models import Kind
+from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument
-from nodes.storage.gateway_tables import save_payouts
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
+from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.funding import OPENING_MINOR
-from tests.support.gateway.treasury import CANCELLED, DONE, IBANS, WHY, reason_of
+from tests.support.gateway.treasury import CANCELLED, DONE, IBANS, STOPPED, WHY, reason_of
 from tests.support.gateway.treasury import treasury as treasury
 
 UNDECIDED = "RECALL_IN_PAYOUT"
@@ -38,7 +45,7 @@ async def recall(treasury, *entries):
 
 
 async def dismiss(treasury, entry_id, **fields):
-    await treasury.call("ResolveTransfer", id=entry_id, **fields, **WHY)
+    return (await treasury.call("ResolveTransfer", id=entry_id, **fields, **WHY)).taken_back_minor
 
 
 async def plan(treasury):
@@ -151,7 +158,163 @@ async def test_staff_state_the_amount_of_a_recall_that_matches_no_credit(treasur
     with pytest.raises(InvalidArgument):
         await dismiss(treasury, entry_id, take_back_account="alice@HDFC", take_back_minor=191)
     with pytest.raises(FailedPrecondition):
-        await dismiss(treasury, entry_id, take_back_account="bob@HDFC", take_back_minor=190)
+        await dismiss(treasury, entry_id, take_back_account="nobody@HDFC", take_back_minor=190)
     for _ in range(2):
         await dismiss(treasury, entry_id, take_back_account="alice@HDFC", take_back_minor=190)
     assert await amounts(treasury, "OWED") == [60]
+
+
+# -- a member who stays ---------------------------------------------------------
+
+
+def balance(treasury):
+    return OPENING_MINOR + treasury.bank.gains()[0]
+
+
+async def propose_withdrawal(treasury, amount_minor):
+    fields = {"payment_id": str(uuid4()), "account": "alice@HDFC", "amount_minor": amount_minor}
+    return await treasury.desk.propose("ChangeAccount", **DEPOSIT | fields | {"kind": Kind.WITHDRAWAL})
+
+
+async def test_one_proposal_takes_a_recall_from_her_wallet_once_and_the_run_pays_the_rest(treasury, top_ups):
+    before = (await treasury.books()).sections().surplus_minor
+    [entry_id] = await recall(treasury, top_ups[0])
+    proposal = await treasury.desk.propose("ResolveTransfer", id=entry_id, reason="why")
+    assert "2.00 from alice@HDFC" in str(proposal.details)
+    assert (await treasury.accept(proposal)).state == DONE
+    await dismiss(treasury, entry_id)
+    assert (balance(treasury), (await treasury.books()).sections().surplus_minor) == (50, before)
+    await treasury.start(await plan(treasury))
+    assert await amounts(treasury, "OPEN") == [50]
+
+
+async def test_what_she_spends_meanwhile_reduces_the_withdrawal_and_cancels_nothing(treasury, top_ups):
+    chosen = [{"id": entry_id} for entry_id in await recall(treasury, *top_ups)]
+    proposal = await treasury.desk.propose("ResolveTransfers", transfers=chosen, reason="why")
+    fields = {"payment_id": str(uuid4()), "account": "alice@HDFC", "amount_minor": 130, "kind": Kind.WITHDRAWAL}
+    with pytest.MonkeyPatch.context() as patch:  # Cash stands in for a purchase.
+        patch.setattr("nodes.gateway.services.payout_evidence.stops.may_recall_top_up", lambda _: False)
+        await treasury.call("ChangeAccount", **DEPOSIT | fields, is_cash=True, actor="root")
+    assert ((await treasury.accept(proposal)).state, balance(treasury)) == (DONE, 0)
+
+
+async def test_her_second_recall_does_not_mistake_the_first_for_a_withdrawal_by_staff(treasury, top_ups):
+    await treasury.upload(treasury.credit(7))
+    for top_up in top_ups:
+        assert await dismiss(treasury, *await recall(treasury, top_up)) == top_up["amount_minor"]
+    assert balance(treasury) == 7
+
+
+async def test_a_dismissal_that_is_interrupted_after_its_withdrawal_takes_nothing_twice(treasury, top_ups):
+    await treasury.upload(treasury.credit(300))
+    [entry_id] = await recall(treasury, top_ups[0])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BankStatementService, "_record", None)
+        with pytest.raises(TypeError):
+            await dismiss(treasury, entry_id)
+    assert (balance(treasury), await reason_of(plan(treasury))) == (350, STOPPED)
+    await dismiss(treasury, entry_id)
+    assert (balance(treasury), (await treasury.evidence()).is_stopped) == (350, False)
+
+
+@pytest.mark.parametrize("fields", [{}, {"keep_payouts": True}])
+async def test_no_recall_is_dismissed_while_a_withdrawal_from_her_account_waits(treasury, top_ups, fields):
+    [entry_id] = await recall(treasury, top_ups[1])
+    earlier = await treasury.desk.propose("ResolveTransfer", id=entry_id, reason="why", **fields)
+    withdrawal = await propose_withdrawal(treasury, 50)
+    assert (await treasury.accept(earlier)).state != DONE
+    assert await reason_of(dismiss(treasury, entry_id, **fields)) == UNDECIDED
+    proposed = treasury.desk.call(treasury.desk.dave, "ResolveTransfer", id=entry_id, reason="why", **fields)
+    assert await reason_of(proposed) == UNDECIDED
+    await treasury.accept(withdrawal)
+    assert await reason_of(dismiss(treasury, entry_id)) == UNDECIDED
+    await dismiss(treasury, entry_id, keep_payouts=True)
+    assert balance(treasury) == 200
+
+
+async def test_staff_state_the_rest_if_they_have_withdrawn_since_the_top_up(treasury, top_ups):
+    [entry_id] = await recall(treasury, top_ups[0])
+    outdated = await treasury.desk.propose("ResolveTransfer", id=entry_id, reason="why")
+    await treasury.move("alice", Kind.WITHDRAWAL, 30)
+    assert (await treasury.accept(outdated)).state == CANCELLED
+    assert await reason_of(dismiss(treasury, entry_id)) == UNDECIDED
+    with pytest.raises(FailedPrecondition):
+        await dismiss(treasury, entry_id, take_back_account="bob@HDFC", take_back_minor=170)
+    for _ in range(2):
+        await dismiss(treasury, entry_id, take_back_account="alice@HDFC", take_back_minor=170)
+    assert treasury.bank.gains() == [50 - OPENING_MINOR, 0]
+
+
+async def test_a_stored_dismissal_that_follows_its_withdrawal_is_accepted_and_takes_nothing(treasury, top_ups):
+    [entry_id] = await recall(treasury, top_ups[0])
+    await treasury.move("alice", Kind.WITHDRAWAL, 200)
+    with pytest.MonkeyPatch.context() as patch:  # Release 4.0 did not ask.
+        patch.setattr("nodes.gateway.services.bank_statements.resolution_action._check_new", AsyncMock())
+        proposal = await treasury.desk.propose("ResolveTransfer", id=entry_id, reason="why")
+    assert ((await treasury.accept(proposal)).state, balance(treasury)) == (DONE, 50)
+
+
+async def test_a_recall_stays_open_while_her_account_is_frozen(treasury, top_ups):
+    [entry_id] = await recall(treasury, top_ups[0])
+    await treasury.move("alice", Kind.FREEZE)
+    assert await reason_of(dismiss(treasury, entry_id)) == UNDECIDED
+    await treasury.move("alice", Kind.UNFREEZE)
+    await dismiss(treasury, entry_id)
+    assert balance(treasury) == 50
+
+
+@pytest.mark.parametrize("fields", [{"amount_minor": 190}, {"text": "?", "counterparty": "?"}])
+async def test_a_recall_that_matches_no_deposit_is_not_dismissed_without_an_answer(treasury, top_ups, fields):
+    [entry_id] = await recall(treasury, top_ups[0] | fields)
+    assert await reason_of(dismiss(treasury, entry_id)) == UNDECIDED
+    await dismiss(treasury, entry_id, take_back_account="alice@HDFC", take_back_minor=190)
+    assert balance(treasury) == 60
+
+
+# -- a recall without a mark ----------------------------------------------------
+
+
+@pytest.mark.parametrize("fields", [{}, {"text": "", "may_be_recall": True}], ids=["reference", "code"])
+@pytest.mark.parametrize(
+    ("answer", "paid_minor"),
+    [({"take_back_account": "alice@HDFC", "take_back_minor": 200}, 50), ({"keep_payouts": True}, 250)],
+)
+async def test_an_unmarked_recall_stops_the_runs_until_staff_say_what_it_is(
+    treasury, top_ups, fields, answer, paid_minor
+):
+    await treasury.upload(top_ups[0] | {"is_credit": False} | fields)
+    [entry] = (await treasury.evidence()).entries
+    assert (entry.state, await reason_of(plan(treasury))) == (BANK_TRANSFER_STATE_POSSIBLE_RECALL, STOPPED)
+    assert await reason_of(treasury.pay_cash("alice", 1)) == STOPPED
+    assert await reason_of(dismiss(treasury, entry.id)) == UNDECIDED
+    for request in dismiss(treasury, entry.id, account="alice@HDFC"), treasury.explain(loss_minor=200):
+        with pytest.raises(FailedPrecondition):
+            await request
+    await dismiss(treasury, entry.id, **answer)
+    await treasury.upload()
+    await treasury.start(await plan(treasury))
+    assert await amounts(treasury, "OPEN") == [paid_minor]
+    assert (await treasury.books()).lines[Line.OTHER_DEBITS] == -200
+
+
+async def test_an_unmarked_recall_does_not_pass_for_the_debit_of_a_run_with_its_amount(treasury, top_ups):
+    run = await treasury.start(await plan(treasury))
+    await treasury.call("DownloadPayoutFile", run_id=run.id, actor="root")
+    await treasury.upload(treasury.debit(250, reference_of("alice@HDFC")))
+    assert (len((await treasury.evidence()).entries), await amounts(treasury, "OPEN")) == (1, [250])
+
+
+async def test_a_debit_that_is_accounted_for_may_still_have_paid_a_returned_payout(treasury):
+    payout = await treasury.send_and_return(90)
+    await treasury.upload(treasury.debit(90, reference_of("alice@HDFC")))
+    await dismiss(treasury, (await treasury.evidence()).entries[0].id, keep_payouts=True)
+    assert await reason_of(treasury.resolve("PUT_BACK", payout)) == "MAYBE_PAID"
+
+
+async def test_neither_a_suppliers_reference_nor_a_debit_that_4_0_has_recorded_stops_a_run(treasury, top_ups):
+    await treasury.upload(treasury.debit(9, reference_of("landlord@ELSEWHERE")), top_ups[0] | {"is_credit": False})
+    [listed] = (await treasury.evidence()).entries
+    stored = await treasury.engine.query(lambda state: state.store.tables.bank_transfers.load(listed.id))
+    await treasury.commit(save_bank_transfers([replace(stored, may_be_recall=False).close()]))
+    await treasury.upload()
+    assert not (await treasury.evidence()).is_stopped

@@ -38,7 +38,7 @@ from nodes.gateway.services.proposals.store import LIFETIME_S
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
-from tests.support.gateway.bank_statements import IBAN, give_iban
+from tests.support.gateway.bank_statements import IBAN, give_iban, vouch_for_account
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.desk import desk as desk
@@ -95,6 +95,7 @@ class Office:
         return (await self.desk.call(self.desk.dave, "PreviewPayoutRun", bank="HDFC", **fields)).payouts
 
     async def plan(self, **fields):
+        await self.engine.query(vouch_for_account)
         return (await self.desk.call(self.desk.dave, "PlanPayoutRun", bank="HDFC", **fields)).run.id
 
     async def start(self, run_id):

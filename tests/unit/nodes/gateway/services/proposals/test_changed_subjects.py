@@ -247,6 +247,10 @@ async def write_off_debit(stage):
     await stage.run("ResolveDebits", entry_ids=["1" * 32], loss_minor=20, **BY_ROOT)
 
 
+async def confirm_correction(stage):
+    await stage.run("ConfirmCorrection", id="1" * 32, **BY_ROOT)
+
+
 async def spend_everything(stage):
     await stage.move(Kind.WITHDRAWAL, OPENING_MINOR)
 
@@ -405,6 +409,7 @@ STORIES = [
         ),
         [become_member, resize_float],
     ),
+    ("ConfirmCorrection", of_example("ConfirmCorrection"), [confirm_correction]),
     ("ConfirmPaymentRecall", propose_recall, [refund_a_part, reject_recall]),
     ("ResolveDebits", of_example("ResolveDebits"), [write_off_debit, spend_everything]),
     ("ResolveInDoubt", of_example("ResolveInDoubt"), [end_doubt]),

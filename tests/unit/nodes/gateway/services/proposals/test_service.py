@@ -46,7 +46,7 @@ def test_these_are_all_the_changes_that_one_operator_can_make_alone():
     assert {name for name in changes if not may_need_approval(path_of(name))} == {
         *("RetryInDoubt", "AuthorizeChaos"),
         *("AcceptProposal", "RejectProposal"),
-        *("PlanPayoutRun", "DownloadPayoutFile"),
+        *("ConfirmAccount", "PlanPayoutRun", "DownloadPayoutFile"),
         "RejectPaymentRecall",
     }
 

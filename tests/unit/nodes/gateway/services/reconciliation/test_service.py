@@ -43,8 +43,8 @@ from nodes.gateway.services.payouts.erasure import adopt_claims
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor
 from nodes.gateway.services.reconciliation.service import ReconciliationService
-from nodes.rpc.context import set_caller
 from nodes.presentation.reconciliation import LINE_COLUMNS, Report
+from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition
 from nodes.storage import database_at
 from nodes.storage.books import BooksReader
@@ -52,7 +52,7 @@ from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import BANK_TRANSFER, REAL_ACCOUNT, save_bank_transfers, save_payouts
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from tests.support.gateway.bank_statements import IBAN, statement_of, transfer
+from tests.support.gateway.bank_statements import IBAN, statement_of, transfer, vouch_for_account
 from tests.support.gateway.calling import refusal
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import start_with_banks
@@ -397,7 +397,10 @@ async def test_a_dismissal_after_the_close_does_not_move_the_month_whatever_has_
     before = await office.get(1)
     await office.commit(save_bank_transfers([credit.dismiss(office.now_us(), disposition).close()]))
     assert (await office.get(1)).lines == before.lines
-    assert ((await office.lines(1))["WAITING_CREDITS"], (await office.lines()).get("WAITING_CREDITS")) == (50, None)
+    assert ((await office.lines(1))["WAITING_CREDITS"], (await office.lines()).get("WAITING_CREDITS")) == (
+        50,
+        None,
+    )
 
 
 async def test_a_return_repays_only_its_own_credit(office):
@@ -517,6 +520,7 @@ async def test_a_month_is_signed_only_once_nothing_is_missing(office):
 
 
 async def test_a_month_before_a_signed_one_cannot_be_signed_and_the_file_names_the_signer(office):
+    await office.start_account(2500)
     for _ in range(2):
         await office.deposit("alice", 5)
         await office.close()
@@ -1243,12 +1247,14 @@ class Leaver(Payouts):
         await self.office.withdraw("carol", 300, payment_id=Series.of_row_id("row").first_id)
 
     async def plan(self):
+        await self.office.engine.query(vouch_for_account)
         run_id = (await self.call("PlanPayoutRun", bank="HDFC", actor="dave")).run.id
         self.ids += [payout.id for payout in (await self.call("ListPayouts", run_id=run_id)).payouts]
         return run_id
 
     async def pay_out(self, run_id=""):
         run_id = run_id or await self.plan()
+        await self.office.engine.query(vouch_for_account)
         await self.call("StartPayoutRun", run_id=run_id, actor="dave")
         await self.call("DownloadPayoutFile", run_id=run_id, actor="dave")
 
