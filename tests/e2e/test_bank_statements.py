@@ -385,6 +385,27 @@ def test_a_list_that_the_page_has_deposited_is_complete_for_the_command_too(camp
     assert gains(campus, before) == {"m6": 1250, "m7": 300}
 
 
+def test_a_row_whose_id_has_changed_is_deposited_only_if_its_own_list_is_confirmed(campus, operators):
+    (olga, omar), before = operators, balances(campus)
+    (path := campus.folder / "ids.csv").write_text("id,account,amount\n2027-01,m6@UNI,4\n")
+    campus.run("account", "deposit-file", path, "--id", "prizes", "--reason", "Prize", "--yes")
+    olga.goto("/top-ups")
+    form = olga.get_by_role("form", name="from a list")
+    form.get_by_label("Name of the list").fill("prizes")
+    form.get_by_label("Text for the members").fill("Prize")
+    choose(form, b"id,account,amount\nJan 27,m6@UNI,4\n")
+    expect(form.get_by_role("listitem")).to_contain_text("Line 2")
+    (tick := form.get_by_label("These rows are new")).check()
+    look_at(olga, "list-doubt")
+    choose(form, b"id,account,amount\nFeb 27,m6@UNI,4\n")
+    expect(tick).not_to_be_checked()
+    tick.check()
+    button(form, "Check again").click()
+    button(olga, "Deposit").click()
+    accept(olga, omar)
+    assert gains(campus, before) == {"m6": 800}
+
+
 def test_a_bad_file_beyond_the_size_of_an_upload_is_refused_with_that_size(operators, tmp_path):
     olga = operators[0]
     with (path := tmp_path / "huge.xml").open("wb") as file:

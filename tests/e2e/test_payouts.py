@@ -219,20 +219,6 @@ def test_the_rows_of_a_list_can_be_marked_as_cash(cluster):
 
 
 @pytest.mark.ci
-def test_a_row_whose_id_has_changed_is_deposited_only_if_this_list_is_confirmed_as_new(cluster):
-    stall = add_stall(cluster, "10")
-
-    def upload(row_id, **fields):
-        return upload_list(cluster, f"id,account,amount\n{row_id},{stall},1\n", "deposit", name=stall, **fields)
-
-    assert upload("2027-01")[1].status == 200
-    refusal, answer = upload("Jan 27")
-    tick = refusal.attribute("[name=rows_are_new]", "value")
-    assert answer is upload("Feb 27", rows_are_new=tick)[1] is None
-    assert upload("Jan 27", rows_are_new=tick)[1].select(".notice.green")
-
-
-@pytest.mark.ci
 def test_neither_a_list_nor_a_single_withdrawal_can_pass_for_a_payout(cluster):
     cashier, window = add_stall(cluster, "10", is_cashier=True), close_window(cluster)
     row = Row(cashier, 1000, "Payout for window 1", payout_row_id(int(window.rpartition("/")[2]), cashier))

@@ -183,8 +183,8 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     batch.rows_are_new = form.get("rows_are_new") == listed
     preview = await session.call(console, funding_pb2.PreviewBatchRequest(batch=batch), timeout_s)
     results = preview.results
-    has_doubts = any(result.error_code == funding_pb2.FUNDING_ERROR_POSSIBLE_REPEAT for result in results)
-    question = {"listed": listed, "rows_are_new": batch.rows_are_new, "has_doubts": has_doubts}
+    may_repeat = any(result.error_code == funding_pb2.FUNDING_ERROR_POSSIBLE_REPEAT for result in results)
+    question = {"listed": listed, "rows_are_new": batch.rows_are_new, "may_repeat": may_repeat}
     if errors := [(result.row.line, result.error) for result in results if result.error]:
         return page(request, "top_ups_list.html.j2", 400, errors=errors, **question, **upload.context())
     order = funding_pb2.RunBatchRequest(batch=batch)
