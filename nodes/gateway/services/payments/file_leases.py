@@ -28,6 +28,8 @@ class Lease:
     """The newest decision when the latest check began."""
     checked: int = 0
     """No row repeats a decision up to this one, so a renewal examines only the later ones."""
+    has_others: bool = False
+    """Whether the latest check has met a payment that does not belong to the file."""
 
 
 class FileLeases:
@@ -61,6 +63,13 @@ class FileLeases:
     def release(self, user: str, request: pb.RegisterFileRequest) -> None:
         """End the leases of a file that is refused or has to wait, so that two files never wait for each other."""
         self._by_user[user] = [it for it in self._by_user.get(user, ()) if not _is_same_file(it.request, request)]
+
+    def finish_check(self, user: str, lease: Lease) -> None:
+        """Note that no row repeats a payment. If the check has met none, that holds for all parts of the file."""
+        start, lease.checked = lease.checked, lease.checking or 0
+        for held in self._by_user.get(user, ()) if start and not lease.has_others else ():
+            if _is_same_file(held.request, lease.request) and held.checked >= start:
+                held.checked = max(held.checked, lease.checked)
 
     async def find_rival(self, user: str, lease: Lease) -> str:
         """Return the name of a file for which this lease has to wait, or an empty string.

@@ -23,7 +23,7 @@ from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.directory import resolve_accounts
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.payments.file_leases import FileLeases
-from nodes.gateway.services.payments.repeated_rows import RECENT_US, Repeats, RowCheck, row_key
+from nodes.gateway.services.payments.repeated_rows import RECENT_US, Repeats, RowCheck, has_unpaid, row_key
 from nodes.gateway.services.payments.service import parse_own_payment
 from nodes.rpc.context import Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
@@ -108,7 +108,8 @@ class FileService(file_pb2_grpc.FileServiceServicer):
     async def _check_rows(self, file: RegisteredFile, request: pb.RegisterFileRequest) -> int:
         """Return the ``resume_at`` of the response. Raises `RpcError` if a row must not be paid, or not yet."""
         lease = self._leases.take(file.user, request)
-        if request.force or file.is_forced:
+        positions = range(request.first_position, request.first_position + len(request.payment_hashes))
+        if request.force or file.is_forced or not await has_unpaid(self._engine, file.user, file.name, positions):
             return 0
         # For a file that is resumed, every payment since its first attempt is recent.
         check = RowCheck(self._engine, file.user, request, file.registered_at_us - RECENT_US, self._time_zone)
@@ -116,7 +117,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         if not newest or (lease.checking is None and not request.dry_run):
             rival = await self._leases.find_rival(file.user, lease)
             is_in_flight, newest = await check.look_in_flight()
-            lease.checking = newest
+            lease.checking, lease.has_others = newest, False
             if rival:
                 obstacle = f"the file {rival!r} is being paid, and has a row with the same payee and amount"
             elif is_in_flight:
@@ -127,8 +128,9 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         if obstacle:
             self._release(file, request)
             raise Unavailable(f"{obstacle}; submit this file again later", retry_after_s=RETRY_AFTER_S)
+        lease.has_others |= repeats.has_others
         if not repeats.resume_at:
-            lease.checked = lease.checking or 0
+            self._leases.finish_check(file.user, lease)
         return repeats.resume_at
 
     async def _register(

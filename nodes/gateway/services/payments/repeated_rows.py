@@ -56,6 +56,8 @@ class Repeats(NamedTuple):
     earlier: dict[int, Decision]
     resume_at: int
     """The newest sequence number that has not been examined, or 0 if the search is complete."""
+    has_others: bool
+    """Whether the search has met any payment of the user that does not belong to the file."""
 
 
 class RowCheck:
@@ -90,12 +92,13 @@ class RowCheck:
         """
         latest: dict[_Trait, Decision] = {}
         rests = dict.fromkeys(self._list_queries(), range(newest, checked, -1))
-        stop_s, resume_at = time.monotonic() + SCAN_S, newest
+        stop_s, resume_at, has_others = time.monotonic() + SCAN_S, newest, False
         while resume_at and (resume_at == newest or time.monotonic() < stop_s):
             query = max(rests, key=lambda it: rests[it].start if rests[it] else 0)
             decisions, rests[query] = await self._engine.read(partial(_search, query, rests[query]))
             for decision in decisions:
                 if self._counts(payment := decision.transaction):
+                    has_others = True
                     for trait in self._traits_of(payment, is_recent=decision.decided_at_us >= self._since_us):
                         if trait not in latest or latest[trait].sequence < decision.sequence:
                             latest[trait] = decision
@@ -108,7 +111,7 @@ class RowCheck:
         for page in pages(list(earlier)):
             for position in await _find_decided(self._engine, self._user, self._request.name, page):
                 del earlier[position]
-        return Repeats(earlier, resume_at)
+        return Repeats(earlier, resume_at, has_others)
 
     def _counts(self, payment: Transaction) -> bool:
         is_of_user = payment.payer == self._user and payment.kind is Kind.PAYMENT

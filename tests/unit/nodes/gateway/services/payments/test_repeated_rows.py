@@ -226,6 +226,7 @@ async def test_a_file_that_has_waited_for_a_bank_is_checked_again(services, wait
     assert await submit(services, "a", SALARIES, outage=outage) == first
 
 
+@pytest.mark.usefixtures("any_size")
 async def test_a_long_run_stops_before_a_row_that_was_paid_meanwhile(services, wait, monkeypatch):
     async def meanwhile():
         await services.call("alice", "Pay", **payment(amount_minor=3000))
@@ -234,6 +235,21 @@ async def test_a_long_run_stops_before_a_row_that_was_paid_meanwhile(services, w
     monkeypatch.setattr(file_payer, "_PREPARED_AT_ONCE", 1)
     assert await submit(services, "a", SALARIES, meanwhile=meanwhile) == [10, 20]
     assert await submit(services, "a", SALARIES) == {"refused": [4]}
+
+
+async def test_the_renewals_of_a_file_in_parts_read_each_of_its_payments_once(services, monkeypatch):
+    async def search(*arguments, search=repeated_rows.search):
+        step = await search(*arguments)
+        read.extend(decision.sequence for decision in step.decisions)
+        return step
+
+    await services.call("bob", "Pay", **payment("bob", "alice"))
+    read, rows = [], [f"bob@HDFC,{number}," for number in range(1, 7)]
+    monkeypatch.setattr(repeated_rows, "search", search)
+    for name, value in ("FILE_ROWS_MAX", 2), ("_PREPARED_AT_ONCE", 1), ("_RENEW_AFTER_S", 0):
+        monkeypatch.setattr(file_payer, name, value)
+    assert await submit(services, "a", rows) == [1, 2, 3, 4, 5, 6]
+    assert len(read) == len(set(read)) > 0
 
 
 async def test_a_file_waits_for_an_equal_payment_in_flight(services, monkeypatch):
