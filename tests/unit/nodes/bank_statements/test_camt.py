@@ -147,7 +147,9 @@ def test_exchanging_the_mark_of_a_returned_payout_changes_the_fingerprint():
 @pytest.mark.parametrize("name", [REPORT, "camt.052.001.08"])
 def test_a_report_yields_the_same_as_a_statement(name):
     entries = entry(detail(ANNA)), entry(direction="DBIT", amount="40"), entry(status="PDNG")
-    assert read_bank_statement(file_of(*entries, name=name)) == read_bank_statement(file_of(*entries))
+    report = read_bank_statement(file_of(*entries, name=name))
+    report.parts[0].ClearField("is_interim")
+    assert report == read_bank_statement(file_of(*entries))
 
 
 @pytest.mark.parametrize(

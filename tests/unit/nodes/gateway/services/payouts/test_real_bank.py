@@ -33,6 +33,7 @@ async def start_with_file(treasury, run_id):
 @pytest.mark.parametrize("hours", [-23, 23])  # At any time, one of these zones is on another day than UTC.
 async def test_the_file_asks_for_the_local_day(treasury, hours):
     treasury.engine.coordinator.time_zone = zone = timezone(timedelta(hours=hours))
+    await treasury.confirm()
     run, content = await start_with_file(treasury, await treasury.plan())
     day = day_of(run.sealed_at.ToMicroseconds(), zone)
     assert run.execution_date == day

@@ -833,6 +833,8 @@ class Payouts:
     def entry(self, amount_minor, number=None, **fields):
         fields |= {"booking_date": day(self.office.today), "is_credit": amount_minor > 0}
         fields["end_to_end_id"] = "" if number is None else end_to_end_id(self.ids[number])
+        if amount_minor < 0 and not fields.get("is_reversal"):  # With a reference, it would be a possible recall.
+            fields.setdefault("text", "")
         return transfer(amount_minor=abs(amount_minor), **fields)
 
     async def upload(self, *entries):
