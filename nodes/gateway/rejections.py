@@ -6,6 +6,7 @@ from nodes.core.coordinator import (
     BankUnavailable,
     BankUnknown,
     DiskFull,
+    GoneBack,
     IdempotencyConflict,
     Overloaded,
     RecordConflict,
@@ -42,6 +43,8 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
             return _not_started(f"{node} is short of disk space")
         case WrongClock(node):
             return _not_started(f"the clock of {node} is not trusted")
+        case GoneBack():
+            return _not_started("payments are stopped until the administrator has recovered lost records")
         case Overloaded():
             advice = "retry later with the same payment ID"
             return ResourceExhausted("too many payments are in flight", retry_after_s=RETRY_AFTER_S, advice=advice)

@@ -14,6 +14,7 @@ replaces. Start reading at `roll_forward`:
     rescue         adds the later transactions that surviving ledgers prove, and drops the incomplete ones
     rules          derives the gateway's records from the banks' records, without any I/O
     point_in_time  goes back to an earlier time, keeping only the access that existed both then and at the end
+    gone_back      finds what a cluster has done since a restored snapshot took it back in time
     access         ends the sessions, proposals and activation links
     bank_transfers keeps the recorded bank transfers in step with the deposits
     truncation     records that outcomes may have been lost, so that webhook endpoints are told

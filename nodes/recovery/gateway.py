@@ -17,8 +17,10 @@ from msgspec import Struct, field
 from interbank.names import format_transaction_id
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.core.closed_loop.batches import account_of
+from nodes.core.closed_loop.payouts import Payout
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.history.records import LogPosition, Recovery, encode_checkpoints
+from nodes.core.history.witness import STOP_NOTE, Choice, Stop
 from nodes.core.limits import UserLimits
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
@@ -29,6 +31,7 @@ from nodes.gateway.services.cash.rescued import scan_rescued
 from nodes.recovery.access import end_sessions
 from nodes.recovery.bank_transfers import reopen_bank_transfers
 from nodes.recovery.copies import Copy
+from nodes.recovery.gone_back import LOST_TO_RESTORE, SET_ASIDE, LocalTail, find_local_tail
 from nodes.recovery.manifest import Backup
 from nodes.recovery.payouts import Doubt, doubt_lost_payouts, list_doubts, trace_dropped
 from nodes.recovery.replay import Heads, TrustedLog, next_timeline, raise_epoch, replay_log
@@ -57,6 +60,10 @@ class GatewayRecovery(Struct, frozen=True, kw_only=True):
     """The users that are declared in users.json."""
     has_current_users_file: bool = False
     """Whether ``declared`` comes from the file that the next start will apply."""
+    choice: Choice | None = None
+    """The history to keep, if the cluster has gone back in time. ``heads`` and the backups belong to that one."""
+    stop: Stop = Stop()
+    """What is known about the lost history, with `Choice.LOCAL`."""
     ordered_at_us: int = field(default_factory=lambda: time.time_ns() // 1000)
 
 
@@ -191,11 +198,13 @@ class Witnesses(Struct, frozen=True):
     """The position of the gateway's database, if that is the result of a recovery which is being replaced."""
     have_gone_back: bool
     """Whether the ledgers belong to a later timeline, which had discarded a part of this history."""
+    local: Database | None = None
+    """With `Choice.REPOSITORY`, the gateway's database that is set aside, if it is readable."""
 
 
 async def complete_history(
     store: GatewayStore, start: Start, witnesses: Witnesses, rescue: Rescue, order: GatewayRecovery
-) -> GatewayRecoveryResult:
+) -> tuple[GatewayRecoveryResult, LocalTail]:
     """Record the recovery in ``store``, and add what only the ledgers know. Raises `AlteredDatabase`."""
     heads, position, undone = order.heads, start.position, witnesses.undone or LogPosition()
     result = GatewayRecoveryResult(
@@ -238,12 +247,15 @@ async def complete_history(
             RescuedFunding(*names, signed_minor(terms), terms.currency, decision.decided_at_us)
         )
     result.without_password = await end_sessions(store, order.actor)
+    tail = LocalTail()
+    if witnesses.local:
+        async with await witnesses.local.open_gateway() as local:
+            tail = await find_local_tail(local, store, {posting.key for posting in rescue.dropped_postings()})
+    if order.choice:
+        result.losses.append(LOST_TO_RESTORE if order.choice is Choice.LOCAL else SET_ASIDE)
     if result.losses or not heads.are_in_place:  # Nothing shows that a shipped copy of the log is complete.
-        await record_truncation(store, store, order.ordered_at_us, result.ends_at_us, has_lost_log=True)
-        dropped, copied = trace_dropped(rescue.dropped_postings()), start.copied.head.last_sequence
-        await doubt_lost_payouts(store, copied, dropped, witnesses.ledgers, result.ends_at_us)
-        result.payouts_in_doubt = await list_doubts(store)
-        result.unsigned = await list_unsigned(store, order.time_zone)
+        dropped = [*trace_dropped(rescue.dropped_postings()), *tail.payouts]
+        await _record_loss(store, start, witnesses, dropped, order, result)
 
     # A new timeline makes the gateway write its whole log again, which is needless if the old one can continue.
     is_intact = start.log and not any(log.fault is LogFault.DAMAGED for log in start.logs)
@@ -257,11 +269,30 @@ async def complete_history(
     # The skipped serial makes the log take a new snapshot of the unchained tables.
     timeline, serial = position.timeline, position.serial + 2
     if result.is_new_timeline:
-        timeline, serial = next_timeline(heads, position, undone), 0
+        timeline, serial = next_timeline(heads, position, undone, LogPosition(order.stop.timeline)), 0
         result.cancelled = [f"payment {format_payment_id(id_)} of {user}" for id_, user in rescue.cancelled()]
-    last = GatewayChanges(contradictions=unknown, rows=[RowChange("registry_note", deleted=[WENT_BACK_NOTE])])
-    await store.commit(with_serial(last, timeline, serial))
-    return result
+    notes = RowChange("registry_note", deleted=[WENT_BACK_NOTE, *([STOP_NOTE] if order.choice else [])])
+    await store.commit(with_serial(GatewayChanges(contradictions=unknown, rows=[notes]), timeline, serial))
+    return result, tail
+
+
+async def _record_loss(
+    store: GatewayStore,
+    start: Start,
+    witnesses: Witnesses,
+    dropped: Sequence[Payout],
+    order: GatewayRecovery,
+    result: GatewayRecoveryResult,
+) -> None:
+    """Make sure that nothing is paid or credited again because its record is lost."""
+    # A restored history has its gap in the middle, and its ledgers have gone back with it.
+    if is_restored := order.choice is Choice.LOCAL:
+        result.ends_at_us = min(result.ends_at_us, order.stop.agreed_at_us)
+    await record_truncation(store, store, order.ordered_at_us, result.ends_at_us, has_lost_log=True)
+    copied, surviving = start.copied.head.last_sequence, () if is_restored else witnesses.ledgers
+    await doubt_lost_payouts(store, copied, dropped, surviving, result.ends_at_us, has_continued=is_restored)
+    result.payouts_in_doubt = await list_doubts(store)
+    result.unsigned = await list_unsigned(store, order.time_zone)
 
 
 async def read_action_times(store: GatewayStore) -> dict[int, int]:

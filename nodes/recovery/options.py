@@ -9,6 +9,7 @@ from msgspec import Struct
 from nodes.common.errors import CommandError
 from nodes.common.local_time import resolve_time
 from nodes.common.location import MANIFEST
+from nodes.core.history.witness import Choice
 from nodes.recovery.manifest import Backup, BackupError, Problem, find_backups
 from nodes.recovery.replay import Heads
 from nodes.recovery.result import RecoveryResult
@@ -24,6 +25,7 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
     keys: Path | None = None
     to_us: int | date | None = None
     """May be the result of `parse_time`, because a new machine learns its time zone only from the backup."""
+    choice: Choice | None = None
     is_unauthenticated: bool = False
     dry_run: bool = False
     announce: Callable[[str], None] = lambda _: None
@@ -64,6 +66,7 @@ class RecoveryOptions(Struct, frozen=True, kw_only=True):
             reports=reports,
             backups=backups,
             to_us=to_us,
+            choice=self.choice,
             dry_run=self.dry_run,
             announce=self.announce,
             confirm=self.confirm,

@@ -110,12 +110,19 @@ def _doubt(payout: Payout) -> Payout:
 
 
 async def doubt_lost_payouts(
-    store: GatewayStore, after: int, dropped: Iterable[Payout], surviving_banks: Container[str], ends_at_us: int
+    store: GatewayStore,
+    after: int,
+    dropped: Iterable[Payout],
+    surviving_banks: Container[str],
+    ends_at_us: int,
+    *,
+    has_continued: bool = False,
 ) -> None:
     """Put every payout in doubt that may have been paid after the end of the gateway's own records.
 
     ``after`` is the last sequence number of the copy from which ``store`` was built. ``dropped`` has the payouts
-    whose withdrawals a ledger has posted, but the recovery has not kept.
+    whose withdrawals a ledger has posted, but the recovery has not kept. ``has_continued`` says that ``store``
+    was used after ``ends_at_us``, so that its later runs may repeat lost ones.
     """
     reader, now_us = store.tables.payouts, time.time_ns() // 1000
     traces = {payout.id: payout for payout in dropped} | await _trace_withdrawals(store, after)
@@ -129,6 +136,7 @@ async def doubt_lost_payouts(
         for run in await reader.unsealed_runs()
         if run.started_at_us or run.id in withdrawn_runs or (run.payout_count and run.bank not in surviving_banks)
     }
+    later = {run.id for run in await reader.runs() if run.started_at_us > ends_at_us} if has_continued else set()
     open_runs = set(cut_off)
     async for page in _page_payouts(store):
         changed = []
@@ -138,6 +146,7 @@ async def doubt_lost_payouts(
                 new = replace(new, left_out=LeftOut.IN_DOUBT)  # That is the owed payout which it would take over.
             elif state not in (PayoutState.LEFT_OUT, PayoutState.PUT_BACK, PayoutState.REPLACED) and (
                 old.run_id in cut_off
+                or (old.run_id in later and state is PayoutState.OPEN)
                 or (not new.withdrawal_id and (old.withdrawal_id or old.id in traces) and not new.shortfall_minor)
                 or await _may_be_taken_over(store, new)
             ):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from nodes.bank.roll_forward import RolledLedger
 from nodes.bank_history.dropped import DroppedSummary
 from nodes.core.history.records import LogPosition
+from nodes.core.history.witness import Choice
 from nodes.recovery.gateway import GatewayRecoveryResult
 from nodes.recovery.point_in_time import StepBack
 from nodes.recovery.survey import Step
@@ -26,6 +27,8 @@ class RecoveryResult(Struct, kw_only=True):
     """The directory of the newest backup that is part of the recovered history."""
     gateway: GatewayRecoveryResult | None = None
     step_back: StepBack | None = None
+    choice: Choice | None = None
+    """The history that is kept, if the cluster had gone back in time without a recovery."""
     banks: dict[str, RolledLedger] = {}
     remote_rebuilds: list[str] = []
     """The banks that must rebuild their ledgers on their own hosts."""

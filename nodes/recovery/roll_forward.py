@@ -27,6 +27,7 @@ from nodes.bank_history.reader import BankHistory
 from nodes.core.history.hash_chain import ChainHead, ChainPage
 from nodes.core.history.records import RECORDS_LOST, LogPosition
 from nodes.core.history.replay import RecoveryError
+from nodes.core.history.witness import GONE_BACK, REMEDY, Choice
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import IdempotencyKey, Kind
 from nodes.core.process_names import GATEWAY
@@ -55,6 +56,7 @@ from nodes.recovery.gateway import (
     measure_reach,
     replay_history,
 )
+from nodes.recovery.gone_back import read_stop
 from nodes.recovery.manifest import Backup, BackupError
 from nodes.recovery.replay import Heads
 from nodes.recovery.rescue import Rescue
@@ -65,6 +67,7 @@ from nodes.recovery.survey import (
     State,
     Step,
     abandoned,
+    find_later_at_bank,
     find_loss,
     find_proven_loss,
     find_rewritten,
@@ -87,6 +90,7 @@ _ADVICE = (
     "Nothing was changed. If you know which database is wrong, move it away and repeat this command, which then"
     " rebuilds it from the other records"
 )
+_SET_ASIDE = Step(State.AHEAD, "it belongs to the local history, which is set aside")
 _REHEARSAL_ADVICE = "The real databases were not read. Replace the backup with `cluster backup --from-scratch`"
 
 
@@ -142,6 +146,11 @@ async def recover_databases(
             database.check(node)
     lost = {node: step for node, database in databases.items() if (step := await find_loss(node, database))}
     lost |= known_losses
+    if GATEWAY not in lost:
+        async with await databases[GATEWAY].open_gateway() as store:
+            if (stop := await read_stop(store)) and not order.choice:
+                raise RecoveryError(f"nothing was changed, because {GONE_BACK}: {REMEDY}")
+        order = replace(order, stop=stop or order.stop)
     backups = list(order.backups)
     unstarted = None if GATEWAY in lost else await find_unstarted(databases[GATEWAY])
     if undone := await _find_step_back({node: databases[node] for node in databases.keys() - lost}, order.heads):
@@ -205,7 +214,7 @@ class _Attempt:
         self._staged: dict[str, Database] = {}
         self._dropped: list[Callable[[], Iterable[DroppedPosting]]] = []
         self._steps = {node: lost.get(node) or Step(State.CURRENT) for node in (GATEWAY, *self._banks)}
-        self._result = RecoveryResult(databases=self._steps, losses=list(order.losses))
+        self._result = RecoveryResult(databases=self._steps, choice=order.choice, losses=list(order.losses))
 
     async def run(self) -> RecoveryResult:
         order, result = self._order, self._result
@@ -253,6 +262,8 @@ class _Attempt:
         earlier, heads = self._unstarted, self._order.heads
         if not (earlier and earlier.result.gateway) or heads.timeline >= earlier.position.timeline:
             return
+        if earlier.result.choice or self._order.choice:  # The longer history is not always the chosen one.
+            return
         start, history = await choose_start(None, self.backup, heads), earlier.result.gateway
         if measure_reach(start.position) > measure_reach(earlier.reach):
             # Unless the log is complete, only a rebuilt ledger may still contain a payment that was rescued.
@@ -273,10 +284,22 @@ class _Attempt:
         for bank in self._banks:
             if bank not in self._lost and (database := self._databases.get(bank) or await self._download(bank)):
                 self._ledgers[bank] = await read_ledger(bank, database)
-        if GATEWAY not in self._lost:
-            own = self._databases[GATEWAY]
-            async with await own.open_gateway() as store:
-                self._give_up(await find_superseded(store, self._ledgers))
+        own, choice = self._databases[GATEWAY], self._order.choice
+        if GATEWAY in self._lost:
+            if choice is Choice.REPOSITORY:
+                self._give_up(dict.fromkeys(self._ledgers.keys() & self._databases.keys(), _SET_ASIDE))
+            return
+        async with await own.open_gateway() as store:
+            self._give_up(await find_superseded(store, self._ledgers))
+            if choice:
+                self._undone = await store.tables.position()
+            # A ledger that knows more than the restored gateway has not gone back with it, and is a witness.
+            for bank, ledger in self._ledgers.items() if choice is Choice.REPOSITORY else ():
+                if not await find_later_at_bank(store, bank, ledger):
+                    self._give_up({bank: _SET_ASIDE})
+        if choice:
+            self._steps[GATEWAY] = Step(State.STALE, "the off-site repository has another history")
+        else:
             self._steps[GATEWAY] = await survey_gateway(own, self._order.heads, self.backup, self._ledgers)
 
     async def _download(self, bank: str) -> Database | None:
@@ -302,7 +325,8 @@ class _Attempt:
     async def _roll_gateway(self) -> None:
         order, backup = self._order, self.backup
         own = None if GATEWAY in self._lost else self._databases[GATEWAY]
-        start = await choose_start(own, backup, order.heads)
+        local = own if order.choice is Choice.REPOSITORY else None
+        start = await choose_start(None if local else own, backup, order.heads)
         if not (start.position.head.number or self._ledgers):
             raise RecoveryError(
                 f"there is nothing to recover from. {start.find_loss(order.heads)} Pass a backup with --backup"
@@ -316,6 +340,11 @@ class _Attempt:
         async with await staged.open_gateway() as store:
             with store.bulk_load():
                 await replay_history(store, start, own, order)
+                if order.choice is Choice.REPOSITORY and await read_stop(store):
+                    raise RecoveryError(
+                        "nothing was changed, because this commit log is the restored one: put the repository's"
+                        " copy in its place, and repeat this job"
+                    )
                 if backup and not await store.tables.has_entry(backup.manifest.heads[GATEWAY]):
                     raise abandoned(backup)
                 if not (backup or await store.registry.newest_banks()):
@@ -323,11 +352,13 @@ class _Attempt:
                 ledgers, rescue = await self._choose_witnesses(store, start.position), Rescue(store, self._staging)
                 gone_back = await have_gone_back(store, order.heads, start.position, ledgers)
                 witnesses = Witnesses(
-                    ledgers, self._banks, self._audited(), self._build_trial, self._undone, gone_back
+                    ledgers, self._banks, self._audited(), self._build_trial, self._undone, gone_back, local
                 )
-                result = self._result.gateway = await complete_history(store, start, witnesses, rescue, order)
+                result, tail = await complete_history(store, start, witnesses, rescue, order)
                 await recover_unimported_endpoints(store, backup)
-        self._dropped.append(rescue.dropped_postings)
+        self._result.gateway = result
+        self._dropped += rescue.dropped_postings, lambda: tail.postings
+        self._result.dropped.add(tail.postings, are_grouped=True)
         self._result.dropped.add(rescue.dropped_postings(), are_grouped=False)
         self._give_up({bank: Step(State.AHEAD, "it has posted dropped transactions") for bank in result.dropped})
         self._result.losses += result.losses

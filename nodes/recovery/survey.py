@@ -121,7 +121,7 @@ async def survey_gateway(
         position = await store.tables.position()
         known = {entry for entry in heads.entries if await store.tables.has_entry(entry)}
         has_backup = backup and await store.tables.has_entry(backup.manifest.heads[GATEWAY])
-        at_banks = [await _find_later_at_bank(store, bank, ledger) for bank, ledger in ledgers.items()]
+        at_banks = [await find_later_at_bank(store, bank, ledger) for bank, ledger in ledgers.items()]
         proven = await find_proven_loss(store, heads, position, ledgers)
     if position.timeline > heads.timeline > 0 and not (known or has_backup) and all(at_banks):
         raise RecoveryError(
@@ -173,7 +173,8 @@ async def find_proven_loss(
     return ""
 
 
-async def _find_later_at_bank(store: GatewayStore, bank: str, ledger: Ledger) -> str:
+async def find_later_at_bank(store: GatewayStore, bank: str, ledger: Ledger) -> str:
+    """Describe what a ledger has recorded and ``store`` lacks, if anything."""
     if ledger.posted and not await has_committed(store, bank, ledger.posted):
         return f"{bank} has posted a later transaction"
     epoch, resolved = (await store.tables.position()).epoch, {found.attempt for found in await store.resolutions()}

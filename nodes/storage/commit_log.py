@@ -133,11 +133,18 @@ class Head(Struct, frozen=True):
 def read_head(path: Path, key: bytes | None) -> Head | None:
     """Return what a head file shows, or None if the file is missing, unreadable or not authentic."""
     for _ in range(_HEAD_ATTEMPTS):  # A running gateway may be overwriting the file.
-        with suppress(OSError, DecodeError, UnicodeError), open(path, "rb", opener=open_regular) as file:
-            data = file.read(_HEAD_BYTES)
-            text = data[:_HEAD_TEXT_BYTES]
-            if key is None or (key and hmac.compare_digest(data, _sign_head(key, text))):
-                return json.decode(text, type=Head)
+        with suppress(OSError), open(path, "rb", opener=open_regular) as file:
+            if head := decode_head(file.read(_HEAD_BYTES), key):
+                return head
+    return None
+
+
+def decode_head(data: bytes, key: bytes | None) -> Head | None:
+    """Return what the bytes of a head file show, or None if they are damaged or not authentic."""
+    text = data[:_HEAD_TEXT_BYTES]
+    if key is None or (key and hmac.compare_digest(data, _sign_head(key, text))):
+        with suppress(DecodeError, UnicodeError):
+            return json.decode(text, type=Head)
     return None
 
 

@@ -32,6 +32,7 @@ class WarningCode(StrEnum):
     BANK_CLOCK_WRONG = auto()
     DATABASE_DIVERGED = auto()
     DECISIONS_MISSING = auto()
+    GONE_BACK_IN_TIME = auto()
     NOT_APPLIED = auto()
     ACCOUNTS_PENDING = auto()
     ACCOUNT_REFUSED = auto()

@@ -4,6 +4,7 @@ take             runs `cluster backup`: copies the previous backup, and adds the
 destination      puts a new backup in its place atomically
 retention        deletes old backups, and the segments of the commit log that no kept backup needs
 ship             runs `cluster ship`: copies the backups and the commit log off site, and checks the repository
+marks            reads and writes the marks with which the repository shows that a cluster has gone back in time
 thinning         decides which snapshots the repository no longer needs
 restic           runs restic
 log_gap          finds out whether a copy of the commit log continues a backup

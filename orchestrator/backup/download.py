@@ -142,6 +142,16 @@ def fetch_newest(
     return backups[0]
 
 
+def download_shipped(folder: ClusterFolder, keys: Keys, options: RecoveryOptions, site: ClusterFolder) -> Salvage:
+    """Download the history that a cluster has lost into ``site``. Raises `CommandError` or OSError."""
+    if not read_address(folder.offsite_keys):
+        raise CommandError(f"{folder.offsite_keys} names no repository: on a new machine, pass only --keys")
+    restic = Restic(folder.offsite_keys, site.shipment_cache)
+    salvage = Salvage(restic, keys, options, read_shipments(folder).ahead_host)
+    fetch_newest(salvage, keys, options, site)
+    return salvage
+
+
 def unpack_keys(keys: Keys, site: ClusterFolder) -> None:
     """Write the saved files that open the repository into ``site``."""
     for name, content in keys.saved.items():

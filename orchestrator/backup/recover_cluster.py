@@ -21,6 +21,7 @@ from nodes.common.location import MANIFEST, Location, LogLocation
 from nodes.common.lock import cluster_lock, is_held
 from nodes.control.codes import EventCode
 from nodes.core.history.replay import RecoveryError
+from nodes.core.history.witness import Choice, Stop
 from nodes.core.limits import UserLimits
 from nodes.core.process_names import GATEWAY
 from nodes.core.users.providers import STAFF
@@ -36,16 +37,23 @@ from nodes.storage.commit_log import LogDamaged
 from orchestrator.admin.client import connect_bank
 from orchestrator.admin.storage.disks import add_backup_directory, list_backup_directories
 from orchestrator.backup.configuration import Filled, fill_directory
-from orchestrator.backup.download import download, download_apart, download_earlier, needs_download
+from orchestrator.backup.download import (
+    download,
+    download_apart,
+    download_earlier,
+    download_shipped,
+    needs_download,
+)
 from orchestrator.backup.keys import Keys, find_keys, find_lost_revocations
+from orchestrator.backup.log_gap import locate_logs
 from orchestrator.backup.moving import find_former_files, retire_file
 from orchestrator.backup.outbox import forget_dropped, recover_outbox
 from orchestrator.backup.salvage import Salvage
-from orchestrator.config.paths import ClusterFolder
+from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_users
 from orchestrator.output.errors import sigterm_as_ctrl_c
-from orchestrator.supervisor.jobs.shipments import note_recovery
+from orchestrator.supervisor.jobs.shipments import note_recovery, read_shipments
 from orchestrator.supervisor.lifecycle import postgres
 from orchestrator.supervisor.lifecycle.preflight import refuse_foreign_commit_logs
 
@@ -73,7 +81,11 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
         )
     advice = "run `cluster down` first, or run `cluster recover BANK` to recover one bank while the others pay"
     with stopped(folder, advice), _scratch(folder) as scratch:
-        filled, order, _ = _prepare(folder, options, scratch if options.dry_run else None)
+        into = scratch if options.dry_run else None
+        if options.choice is Choice.REPOSITORY:
+            filled, order = _prepare_shipped(folder, options, into, scratch)
+        else:
+            filled, order, _ = _prepare(folder, options, into)
         config = filled.config
         if not options.dry_run:
             refuse_foreign_commit_logs(config, folder)
@@ -83,6 +95,7 @@ def recover_cluster(folder: ClusterFolder, options: RecoveryOptions) -> Recovery
         former = find_former_files(folder, locations)
         order = replace(
             order,
+            stop=Stop(agreed_at_us=int(read_shipments(folder).shipped_s * 10**6)),
             remote_banks={bank: partial(connect_bank, config, bank) for bank in config.remote_banks},
             moves={node: database_at(locations[node]) for node in former},
             confirm=order.confirm if options.dry_run else partial(_confirm_and_hold, folder, order.confirm),
@@ -208,6 +221,17 @@ def _prepare(
         check_settings=partial(_require_current_settings, config, is_from_backup=filled.is_from_backup),
     )
     return filled, order, salvage
+
+
+def _prepare_shipped(
+    folder: ClusterFolder, options: RecoveryOptions, into: ClusterFolder | None, scratch: ClusterFolder
+) -> tuple[Filled, RecoveryOrder]:
+    """Like `_prepare`, but with the repository's backups and commit log in place of the local ones."""
+    site = ClusterFolder(scratch.root / "shipped", folder.config_name)
+    salvage = download_shipped(folder, find_keys(folder, options.keys), options, site)
+    logs = locate_logs((site.root / COMMIT_LOG).iterdir())
+    filled, order, _ = _prepare(folder, replace(options, backup=site.backups), into, logs)
+    return filled, replace(order, losses=[*salvage.losses, *order.losses])
 
 
 def _fill(

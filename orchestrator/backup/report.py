@@ -9,6 +9,7 @@ from operator import attrgetter
 from interbank.money import format_money
 from nodes.bank_history.dropped import DroppedSummary
 from nodes.core.history.step_back import Repair
+from nodes.core.history.witness import Choice
 from nodes.core.settlement import Debt
 from nodes.recovery.gateway import GatewayRecoveryResult, RescuedFunding
 from nodes.recovery.manifest import OUTBOX
@@ -112,7 +113,10 @@ _UNITS_S = {"day": 86_400, "hour": 3600, "minute": 60}
 
 def describe_end(result: RecoveryResult) -> Iterator[str]:
     """Yield the time and the age of the last record, if the gateway's history was recovered."""
-    if result.ends_at_us:
+    if result.choice is Choice.LOCAL:
+        since = f" after {format_time(result.ends_at_us)}" if result.ends_at_us else ""
+        yield f"The history lacks the records that were made{since} and before the restore."
+    elif result.ends_at_us:
         age_s = max(0, int(time.time()) - result.ends_at_us // 1_000_000)
         unit = next((unit for unit, unit_s in _UNITS_S.items() if age_s >= 2 * unit_s), "second")
         age = pluralize(age_s // _UNITS_S.get(unit, 1), unit)

@@ -30,6 +30,8 @@ LOG, BACKUP = "log", "backup"
 """The tags of the two kinds of snapshot."""
 SERIAL = "serial-"
 """The prefix of the tag that numbers the snapshots."""
+MARK = "mark-"
+"""The prefix of the tag that says how far the history had reached (`orchestrator.backup.marks`)."""
 RESPONSE_TIMEOUT_S = 60.0
 TRANSFER_TIMEOUT_S = 4 * 3600.0
 
@@ -100,7 +102,7 @@ class Snapshot(NamedTuple):
     @property
     def series(self) -> tuple[str, frozenset[str]]:
         """A value that the snapshots of one kind, one owner and one timeline share."""
-        return self.host, self.tags - {f"{SERIAL}{self.serial}"}
+        return self.host, frozenset(tag for tag in self.tags if not tag.startswith((SERIAL, MARK)))
 
     @property
     def backups(self) -> frozenset[str]:
@@ -134,7 +136,7 @@ class Restic:
         self._environment |= {"RESTIC_REPOSITORY": self.address, "RESTIC_PASSWORD_FILE": str(keys / PASSWORD)}
         self._environment["TZ"] = "UTC"
 
-    def list_snapshots(self) -> list[Snapshot]:
+    def list_snapshots(self, timeout_s: float = 0.0) -> list[Snapshot]:
         """Return all snapshots, oldest first. This writes nothing to the repository."""
         snapshots = (
             Snapshot(
@@ -144,7 +146,7 @@ class Restic:
                 frozenset(fields.get("tags") or ()),
                 frozenset(Path(path).name for path in fields.get("paths") or ()),
             )
-            for fields in json.loads(self.run("snapshots", "--json", "--no-lock")) or ()
+            for fields in json.loads(self.run("snapshots", "--json", "--no-lock", timeout_s=timeout_s)) or ()
         )
         return sorted(snapshots, key=lambda snapshot: (snapshot.serial, snapshot.time_s, snapshot.id))
 

@@ -26,10 +26,10 @@ class Salvage:
     """One download from a repository. All methods raise `CommandError` or OSError.
 
     ``damage`` and ``losses`` collect sentences. The first names everything that was found damaged, and the second
-    only the damage because of which the history may end early.
+    only the damage because of which the history may end early. ``host`` chooses the snapshots of one owner.
     """
 
-    def __init__(self, restic: Restic, keys: Keys, options: RecoveryOptions) -> None:
+    def __init__(self, restic: Restic, keys: Keys, options: RecoveryOptions, host: str = "") -> None:
         self._restic, self._keys, self._options = restic, keys, options
         self._has_rebuilt_index = False
         self.has_kept_damaged = False
@@ -41,6 +41,7 @@ class Salvage:
         for unreadable in sorted(stored - {snapshot.id for snapshot in self._snapshots}):
             text = f"The repository's snapshot {unreadable[:8]} is damaged, and may have been the newest."
             self._report(text, is_loss=True)
+        self._snapshots = [snapshot for snapshot in self._snapshots if host in ("", snapshot.host)]
 
     def require_intact(self) -> None:
         """Fail a rehearsal that has succeeded despite damage, because the next damage may cost more."""

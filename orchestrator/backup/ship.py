@@ -8,6 +8,8 @@ serial number, and its host names the cluster directory.
 - The repository belongs to the directory that made the newest snapshot, and no other directory writes to it.
 - The owner makes a snapshot at least every `_HEARTBEAT_S`. A recovered cluster therefore takes over once the owner
   has been silent since the recovery and for `_SILENCE_S`, which never happens to a copy of a running cluster.
+- No shipment buries a history that the cluster has lost. Each snapshot carries a mark of how far the history had
+  reached, and the newest mark is compared with the gateway's database first (`orchestrator.backup.marks`).
 - A daily check reads a share of the data. It never gets past a damaged share, so its warning lasts as long as the
   damage, and no snapshot is deleted meanwhile.
 - The gateway is told how far a recovery from the repository would reach, because payout files wait for that.
@@ -22,15 +24,19 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
+from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import structs
+
 from interbank import ClientError
-from interbank.v1.payout_pb2 import RecordShipmentRequest
+from interbank.v1 import payout_pb2 as pb
 from nodes.common.errors import CommandError
 from nodes.common.hung_disk import within_timeout
 from nodes.common.lock import file_lock, is_held
 from nodes.control.client import is_responding
+from nodes.core.history.witness import GONE_BACK, REMEDY, Mark
 from nodes.core.process_names import GATEWAY
 from nodes.recovery.manifest import Backup, find_backups
 from nodes.recovery.replay import Heads
@@ -42,6 +48,7 @@ from orchestrator.admin.storage.recovery_risks import (
     explain_unusable_repository,
     list_recovery_risks,
 )
+from orchestrator.backup import marks
 from orchestrator.backup.log_gap import explain_gap, locate_logs
 from orchestrator.backup.restic import (
     BACKUP,
@@ -61,7 +68,7 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.pki.hmac_keys import read_hmac_key, require_backup_key
 from orchestrator.pki.key_file import unsaved_keys_warning
-from orchestrator.pki.offsite_keys import ensure_offsite_keys
+from orchestrator.pki.offsite_keys import PASSWORD, ensure_offsite_keys
 from orchestrator.supervisor.jobs.shipments import ShipmentRecord, read_shipments, write_shipments
 
 _HOST_PREFIX = "cluster-dir-"
@@ -76,6 +83,17 @@ _SHARES = 28
 """restic divides the packs into this many shares by their IDs, and the check reads one for each day."""
 _FORGET_BATCH = 1000
 _NOT_SHIPPED = "owner", ".*.part"
+
+
+class HistoryConflict(CommandError):
+    """The repository belongs to another cluster directory, or has records that this cluster lacks."""
+
+
+class GoneBackInTime(HistoryConflict):
+    """The gateway's database lacks records that the repository has."""
+
+    def __init__(self) -> None:
+        super().__init__(f"{GONE_BACK}: {REMEDY}")
 
 
 class _Source(NamedTuple):
@@ -102,11 +120,12 @@ def ship(
             raise CommandError(problem)
         ensure_offsite_keys(config)
         shipment = _Shipment(config)
-        shipment.open(init=init, take_over=take_over)
+        shipment.open(init=init)
         members = [member.name for member in config.members_of(GATEWAY)]
+        # The snapshots are made later, so they reach as far.
+        end = shipment.admit([logs / name for name in members], take_over=take_over)
         with suppress(OSError):  # The shipment reports a log whose disk fails.
             copy_settings_to_logs(config)
-        end = _read_log_end(config.folder, logs, members)  # The snapshot is made later, so it reaches as far.
         try:
             # The backups go first, because the log may no longer reach back to those that were shipped before.
             shipment.send_backups(backups)
@@ -122,22 +141,57 @@ def ship(
         return shipment.record
 
 
-def _read_log_end(folder: ClusterFolder, root: Path, members: list[str]) -> RecordShipmentRequest | None:
+def compare(config: ClusterConfig, timeout_s: float = 0.0) -> None:
+    """Have the running gateway compare the repository with its database, and ship nothing.
+
+    Raises `HistoryConflict`, or another `CommandError` if the repository cannot be read.
+    """
+    if problem := explain_unknown_address(config):
+        raise CommandError(problem)
+    if (config.folder.offsite_keys / PASSWORD).exists():  # Otherwise this cluster has never shipped.
+        ensure_offsite_keys(config)
+        _Shipment(config).compare_only(timeout_s)
+
+
+def release_payouts(config: ClusterConfig, actor: str) -> None:
+    """Let the sealed payout runs be downloaded without a shipment. Raises `CommandError` and `ClientError`."""
+    if read_shipments(config.folder).is_behind:
+        raise GoneBackInTime
+    with connect_gateway(config) as gateway:
+        gateway.call(pb.ReleasePayoutFilesRequest(actor=actor))
+
+
+def _read_log_end(logs: list[Path], key: bytes) -> Mark | None:
     """Return how far the longest of the replicas' logs reaches, or None if no log is readable and complete."""
-    key, ends = read_hmac_key(folder, folder.commit_log_key) or b"", []
-    for name in members:
+    ends = []
+    for log in logs:
         with suppress(OSError):  # The shipment reports a log that cannot be read.
-            end = within_timeout(root, partial(read_end, root / name, key))
-            ends.append((end.timeline, end.serial))
-    timeline, serial = max(ends, default=(0, NO_SERIAL))
-    return None if serial == NO_SERIAL else RecordShipmentRequest(timeline=timeline, serial=serial)
+            ends.append(marks.mark_of(within_timeout(log.parent, partial(read_end, log, key))))
+    end = max(ends, key=attrgetter("timeline", "serial", "entry"), default=None)
+    return None if end is None or end.serial == NO_SERIAL else end
 
 
-def _announce(config: ClusterConfig, end: RecordShipmentRequest) -> None:
-    if config.deployment or is_responding(config.folder.control_socket):
+def _may_reach_gateway(config: ClusterConfig) -> bool:
+    return bool(config.deployment) or is_responding(config.folder.control_socket)
+
+
+def _announce(config: ClusterConfig, end: Mark) -> None:
+    if _may_reach_gateway(config):
         # The shipment is good even if the gateway is down, and the next one tells it again.
         with suppress(ClientError), connect_gateway(config) as gateway:
-            gateway.call(end)
+            gateway.call(pb.RecordShipmentRequest(timeline=end.timeline, serial=end.serial))
+
+
+def _ask_gateway(config: ClusterConfig, request: pb.CompareHistoryRequest) -> bytes | None:
+    """Return the digest that `CompareHistory` returns, or None if no gateway answers. Raises `GoneBackInTime`."""
+    try:
+        if _may_reach_gateway(config):
+            with connect_gateway(config) as gateway:
+                return gateway.call(request).commit_digest
+    except ClientError as error:
+        if error.reason == "GONE_BACK_IN_TIME":
+            raise GoneBackInTime from None
+    return None
 
 
 def _count_due_shares(read_s: float, now_s: float) -> int:
@@ -172,8 +226,7 @@ def check_owner(snapshots: list[Snapshot], host: str, recovered_s: float, now_s:
     The snapshots are ordered oldest first. ``recovered_s`` is the Unix time of a recovery since the last
     shipment, or 0.
     """
-    newest = next((snapshot for snapshot in reversed(snapshots) if snapshot.host.startswith(_HOST_PREFIX)), None)
-    if newest is None or newest.host == host:
+    if (newest := _find_last_shipped(snapshots)) is None or newest.host == host:
         return ""
     remedy = "If that cluster is gone for good, run `cluster ship --take-over`"
     if newest.time_s > recovered_s:
@@ -189,13 +242,19 @@ def check_owner(snapshots: list[Snapshot], host: str, recovered_s: float, now_s:
     return ""
 
 
+def _find_last_shipped(snapshots: list[Snapshot]) -> Snapshot | None:
+    return next((snapshot for snapshot in reversed(snapshots) if snapshot.host.startswith(_HOST_PREFIX)), None)
+
+
 class _Shipment:
     def __init__(self, config: ClusterConfig) -> None:
-        self._folder, self._setting = config.folder, config.offsite
+        self._config, self._folder, self._setting = config, config.folder, config.offsite
         self._restic = Restic(self._folder.offsite_keys, self._folder.shipment_cache)
         self._host = _identify_directory(self._folder)
         self._snapshots: list[Snapshot] = []
         self._serial = 0
+        self._mark: Mark | None = None
+        """The mark for the new snapshots."""
         self._newest_backup: Backup | None = None
         self.record = read_shipments(self._folder)
 
@@ -203,7 +262,7 @@ class _Shipment:
         self.record = replace(self.record, **changes)  # type: ignore[arg-type]
         write_shipments(self._folder, self.record)
 
-    def open(self, *, init: bool, take_over: bool) -> None:
+    def open(self, *, init: bool) -> None:
         repository = identify_address(self._restic.address)
         try:
             self._snapshots = self._restic.list_snapshots()
@@ -215,12 +274,57 @@ class _Shipment:
         if self.record.repository != repository:
             self.record = ShipmentRecord(repository=repository, recovered_s=self.record.recovered_s)
         self.update(setting=self._setting)
-        problem = check_owner(self._snapshots, self._host, self.record.recovered_s, time.time())
-        if problem and not take_over:
-            raise CommandError(problem)
         self._serial = self._snapshots[-1].serial if self._snapshots else 0
-        if not self.record.key_files:
-            self.update(key_files=self._hash_key_files())
+
+    def admit(self, logs: list[Path], *, take_over: bool) -> Mark | None:
+        """Raise `CommandError` unless ``logs`` may be shipped on top of the snapshots, and return their end."""
+        key = read_hmac_key(self._folder, self._folder.commit_log_key) or b""
+        end = _read_log_end(logs, key)
+        found, digest = self._compare(end.serial if end else 0, take_over=take_over)
+        if digest is None and self.record.is_behind:
+            raise GoneBackInTime
+        for mark in found.values() if digest is None else ():
+            marks.require_continued(logs, key, mark, was_sent=self._was_sent(mark))
+        # A log that is being written again must not hide how far the history had reached.
+        self._mark = own = found.get(self._host)
+        if end and not (own and marks.without_digest(own) == end):
+            self._mark = structs.replace(end, commit_digest=digest or b"")
+        self.update(ahead_host="", key_files=self.record.key_files or self._hash_key_files())
+        return end
+
+    def compare_only(self, timeout_s: float) -> None:
+        try:
+            self._snapshots = self._restic.list_snapshots(timeout_s)
+        except RepositoryMissing:
+            if self.record.repository == identify_address(self._restic.address):
+                raise
+            return
+        self._compare(0, take_over=False)
+
+    def _compare(self, serial: int, *, take_over: bool) -> tuple[dict[str, Mark], bytes | None]:
+        """Return the marks that the history must contain, by owner, and the result of `_ask_gateway`."""
+        problem = check_owner(self._snapshots, self._host, self.record.recovered_s, time.time())
+        request = pb.CompareHistoryRequest(is_owner=take_over or not problem, serial=serial)
+        last = _find_last_shipped(self._snapshots)
+        hosts = dict.fromkeys([self._host, *([last.host] if last and request.is_owner else [])])
+        found = {host: mark for host in hosts if (mark := marks.find_mark(self._restic, self._snapshots, host))}
+        # A record that knows the newest mark has not gone back with the database, so its times prove nothing.
+        if len(found) > 1 or not any(map(self._was_sent, found.values())):
+            request.agreed_at.FromMicroseconds(int(self.record.shipped_s * 10**6))
+        for host, mark in found.items():
+            # Without snapshots of its own, this directory is itself the copy, or a restored one.
+            request.marks.add(**structs.asdict(mark), is_from_copy=host != self._host and self._host in found)
+        try:
+            digest = _ask_gateway(self._config, request)
+        except GoneBackInTime:
+            self.update(ahead_host=self.record.ahead_host or next(reversed(found), self._host))
+            raise
+        if not request.is_owner:
+            raise HistoryConflict(problem)
+        return found, digest
+
+    def _was_sent(self, mark: Mark) -> bool:
+        return marks.format_tag(mark) == self.record.sent_mark
 
     def send_backups(self, directory: Path) -> None:
         began_s = time.time()
@@ -250,7 +354,8 @@ class _Shipment:
             began_s, source = time.time(), _require_logs(root, members)
             is_recent = 0 <= began_s - self.record.log_snapshot_s < _HEARTBEAT_S
             is_stored = (newest := self._find_own(LOG)) and newest.time_s >= int(self.record.log_snapshot_s)
-            if is_recent and source.version == self.record.log_version and is_stored:
+            is_marked = newest and marks.parse_tags(newest) == self._mark
+            if is_recent and source.version == self.record.log_version and is_stored and is_marked:
                 self.update(shipped_s=began_s)
                 self._look_for_gap(source)
                 return
@@ -363,6 +468,9 @@ class _Shipment:
             f"--tag={SERIAL}{self._serial}",
         ]
         options += [f"--host={self._host}", f"--tag={tag}", f"--tag=timeline-{source.timeline}"]
+        if self._mark:
+            self.update(sent_mark=marks.format_tag(self._mark))
+            options.append(f"--tag={self.record.sent_mark}")
         options += [f"--exclude={name}/{pattern}" for name in source.names for pattern in _NOT_SHIPPED]
         if parent := find_newest(self._snapshots, tag):
             options.append(f"--parent={parent.id}")

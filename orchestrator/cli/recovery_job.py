@@ -10,7 +10,14 @@ import click
 
 from nodes.recovery.in_place import Surroundings, read_gateway_options, recover_gateway
 from orchestrator.admin.client import AdminClient
-from orchestrator.cli.backups.recover import print_recovery, read_options, recovery_options, to_option
+from orchestrator.cli.backups.recover import (
+    from_repository_option,
+    keep_local_option,
+    print_recovery,
+    read_options,
+    recovery_options,
+    to_option,
+)
 from orchestrator.cli.main import main
 from orchestrator.output.errors import sigterm_as_ctrl_c
 
@@ -29,6 +36,8 @@ _DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 )
 @click.option("--replica-log", type=_DIRECTORY, multiple=True, help="A further commit log, or a copy of one.")
 @to_option
+@from_repository_option
+@keep_local_option
 @recovery_options
 def job(arguments: tuple[str, ...], **values: Any) -> None:
     """Run `cluster recover` on the volumes of a stopped gateway. ARGUMENTS are that gateway's own options.

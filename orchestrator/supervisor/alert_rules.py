@@ -38,6 +38,11 @@ _WORDING: dict[str, tuple[str, str]] = {
     UNBALANCED: ("the ledgers do not balance", "Run `cluster audit` at once."),
     WarningCode.WEB_NOT_SERVING: ("it is down, or keeps crashing", "Find the cause in `cluster events`."),
     WarningCode.DISK_NEARLY_FULL: ("its disk is nearly full, so payments are refused", "Free some disk space."),
+    WarningCode.GONE_BACK_IN_TIME: (
+        "the server has gone back in time, so payments and payouts are stopped",
+        "Run `cluster down`, and then `cluster recover --from-repository` to bring the lost records back, or"
+        " `cluster recover --keep-local` to give them up.",
+    ),
     WarningCode.SHORTFALL: ("the real money does not cover the balances", "Open Reconciliation in the console."),
     WarningCode.BANK_STATEMENT_OVERDUE: ("a bank statement is overdue", "Upload it under Top-ups in the console."),
     WarningCode.MONTH_UNSIGNED: (

@@ -1253,17 +1253,23 @@ class GetPayoutRunRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RUN_ID_FIELD_NUMBER: _builtins.int
+    FOR_SPREADSHEET_FIELD_NUMBER: _builtins.int
     run_id: _builtins.str
     """The ID of the run. Required."""
+    for_spreadsheet: _builtins.bool
+    """True if the caller is about to write the run's spreadsheet, from which transfers can be made. Until a statement
+    shows that the bank has executed the run, the spreadsheet is held back like the file.
+    """
     def _unary_response(self) -> GetPayoutRunResponse: ...
     def __init__(
         self,
         *,
         run_id: _builtins.str = ...,
+        for_spreadsheet: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["run_id", b"run_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_spreadsheet", b"for_spreadsheet", "run_id", b"run_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1469,6 +1475,149 @@ class RecordShipmentResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RecordShipmentResponse: _TypeAlias = RecordShipmentResponse  # noqa: Y015
+
+@_typing.final
+class HistoryMark(_message.Message):
+    """How far the gateway's history had reached when a snapshot was shipped."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIMELINE_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    ENTRY_HASH_FIELD_NUMBER: _builtins.int
+    COMMIT_DIGEST_FIELD_NUMBER: _builtins.int
+    IS_FROM_COPY_FIELD_NUMBER: _builtins.int
+    timeline: _builtins.int
+    """The timeline of the shipped commit log."""
+    serial: _builtins.int
+    """The serial number at its end."""
+    entry: _builtins.int
+    """The number of its last entry of the hash chain."""
+    entry_hash: _builtins.bytes
+    """The hash of that entry."""
+    commit_digest: _builtins.bytes
+    """The `commit_digest` that `CompareHistory` has returned for `serial`, if any."""
+    is_from_copy: _builtins.bool
+    """True if a copy of this cluster has shipped the snapshot. The call can then fail, but does not stop the gateway."""
+    def __init__(
+        self,
+        *,
+        timeline: _builtins.int = ...,
+        serial: _builtins.int = ...,
+        entry: _builtins.int = ...,
+        entry_hash: _builtins.bytes = ...,
+        commit_digest: _builtins.bytes = ...,
+        is_from_copy: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_digest", b"commit_digest", "entry", b"entry", "entry_hash", b"entry_hash", "is_from_copy", b"is_from_copy", "serial", b"serial", "timeline", b"timeline"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryMark: _TypeAlias = HistoryMark  # noqa: Y015
+
+@_typing.final
+class CompareHistoryRequest(_message.Message):
+    """The request message of `CompareHistory`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MARKS_FIELD_NUMBER: _builtins.int
+    IS_OWNER_FIELD_NUMBER: _builtins.int
+    AGREED_AT_FIELD_NUMBER: _builtins.int
+    SERIAL_FIELD_NUMBER: _builtins.int
+    is_owner: _builtins.bool
+    """False if the repository belongs to another cluster directory. No payout file is released meanwhile."""
+    serial: _builtins.int
+    """The serial number at the end of the commit log that is about to be shipped."""
+    @_builtins.property
+    def marks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryMark]:
+        """The newest mark of this cluster, and that of the owner from which it takes the repository over, if they exist."""
+
+    @_builtins.property
+    def agreed_at(self) -> _timestamp_pb2.Timestamp:
+        """A time up to which the database certainly has the repository's records, if one is known."""
+
+    def _unary_response(self) -> CompareHistoryResponse: ...
+    def __init__(
+        self,
+        *,
+        marks: _abc.Iterable[Global___HistoryMark] | None = ...,
+        is_owner: _builtins.bool = ...,
+        agreed_at: _timestamp_pb2.Timestamp | None = ...,
+        serial: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["agreed_at", b"agreed_at"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agreed_at", b"agreed_at", "is_owner", b"is_owner", "marks", b"marks", "serial", b"serial"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompareHistoryRequest: _TypeAlias = CompareHistoryRequest  # noqa: Y015
+
+@_typing.final
+class CompareHistoryResponse(_message.Message):
+    """The response message of `CompareHistory`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMIT_DIGEST_FIELD_NUMBER: _builtins.int
+    commit_digest: _builtins.bytes
+    """A hash of the commit with the request's `serial`, or empty if the gateway no longer has that commit."""
+    def __init__(
+        self,
+        *,
+        commit_digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_digest", b"commit_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CompareHistoryResponse: _TypeAlias = CompareHistoryResponse  # noqa: Y015
+
+@_typing.final
+class ReleasePayoutFilesRequest(_message.Message):
+    """The request message of `ReleasePayoutFiles`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
+    """The user name of the person who acts. Required."""
+    def _unary_response(self) -> ReleasePayoutFilesResponse: ...
+    def __init__(
+        self,
+        *,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasePayoutFilesRequest: _TypeAlias = ReleasePayoutFilesRequest  # noqa: Y015
+
+@_typing.final
+class ReleasePayoutFilesResponse(_message.Message):
+    """The response message of `ReleasePayoutFiles`. It has no fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleasePayoutFilesResponse: _TypeAlias = ReleasePayoutFilesResponse  # noqa: Y015
 
 @_typing.final
 class ResolvePayoutsRequest(_message.Message):

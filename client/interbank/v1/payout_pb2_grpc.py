@@ -109,6 +109,16 @@ class PayoutServiceStub:
                 request_serializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentResponse.FromString,
                 _registered_method=True)
+        self.CompareHistory = channel.unary_unary(
+                '/interbank.v1.PayoutService/CompareHistory',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.CompareHistoryRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.CompareHistoryResponse.FromString,
+                _registered_method=True)
+        self.ReleasePayoutFiles = channel.unary_unary(
+                '/interbank.v1.PayoutService/ReleasePayoutFiles',
+                request_serializer=interbank_dot_v1_dot_payout__pb2.ReleasePayoutFilesRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_payout__pb2.ReleasePayoutFilesResponse.FromString,
+                _registered_method=True)
         self.ResolvePayouts = channel.unary_unary(
                 '/interbank.v1.PayoutService/ResolvePayouts',
                 request_serializer=interbank_dot_v1_dot_payout__pb2.ResolvePayoutsRequest.SerializeToString,
@@ -257,7 +267,8 @@ class PayoutServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetPayoutRun(self, request, context):
-        """Returns one run, or fails with `NOT_FOUND`.
+        """Returns one run, or fails with `NOT_FOUND`. With `for_spreadsheet`, it can also fail with the reasons
+        `NOT_SHIPPED` and `GONE_BACK_IN_TIME` of `DownloadPayoutFile`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -283,8 +294,9 @@ class PayoutServiceServicer:
         the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
         - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
         download, corrections.
-        - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
-        known to contain the sealed run yet.
+        - `FAILED_PRECONDITION`, with the reason `GONE_BACK_IN_TIME`: `CompareHistory` has stopped the gateway.
+        - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and either this
+        gateway has not been compared with the repository yet, or no shipment is known to contain the sealed run.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -295,6 +307,25 @@ class PayoutServiceServicer:
         """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
         were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
         another timeline, or has not reached `serial`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CompareHistory(self, request, context):
+        """Compares the off-site repository's newest history with the gateway's database. `cluster ship` calls it.
+
+        It fails with `FAILED_PRECONDITION` and the reason `GONE_BACK_IN_TIME` if the database lacks a record. The
+        gateway then starts no transaction and releases no payout file until the cluster has been recovered.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReleasePayoutFiles(self, request, context):
+        """Allows the download of the runs that are sealed now, although the repository cannot be used. That lasts until
+        the gateway restarts. `cluster ship --release-payouts` calls it. It fails with `FAILED_PRECONDITION` and the
+        reason `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -452,6 +483,16 @@ def add_PayoutServiceServicer_to_server(servicer, server):
                     servicer.RecordShipment,
                     request_deserializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_payout__pb2.RecordShipmentResponse.SerializeToString,
+            ),
+            'CompareHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompareHistory,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.CompareHistoryRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.CompareHistoryResponse.SerializeToString,
+            ),
+            'ReleasePayoutFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReleasePayoutFiles,
+                    request_deserializer=interbank_dot_v1_dot_payout__pb2.ReleasePayoutFilesRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_payout__pb2.ReleasePayoutFilesResponse.SerializeToString,
             ),
             'ResolvePayouts': grpc.unary_unary_rpc_method_handler(
                     servicer.ResolvePayouts,
@@ -862,6 +903,60 @@ class PayoutService:
             '/interbank.v1.PayoutService/RecordShipment',
             interbank_dot_v1_dot_payout__pb2.RecordShipmentRequest.SerializeToString,
             interbank_dot_v1_dot_payout__pb2.RecordShipmentResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CompareHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/CompareHistory',
+            interbank_dot_v1_dot_payout__pb2.CompareHistoryRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.CompareHistoryResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReleasePayoutFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.PayoutService/ReleasePayoutFiles',
+            interbank_dot_v1_dot_payout__pb2.ReleasePayoutFilesRequest.SerializeToString,
+            interbank_dot_v1_dot_payout__pb2.ReleasePayoutFilesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -108,7 +108,9 @@ class PayoutServiceStub:
     ListPayoutRuns: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutRunsRequest, _payout_pb2.ListPayoutRunsResponse]
     """Returns a page of the runs, newest first."""
     GetPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutRunRequest, _payout_pb2.GetPayoutRunResponse]
-    """Returns one run, or fails with `NOT_FOUND`."""
+    """Returns one run, or fails with `NOT_FOUND`. With `for_spreadsheet`, it can also fail with the reasons
+    `NOT_SHIPPED` and `GONE_BACK_IN_TIME` of `DownloadPayoutFile`.
+    """
     ListPayouts: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutsRequest, _payout_pb2.ListPayoutsResponse]
     """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
     is required. A page may be empty although another one follows.
@@ -125,14 +127,26 @@ class PayoutServiceStub:
       the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
     - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
       download, corrections.
-    - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
-      known to contain the sealed run yet.
+    - `FAILED_PRECONDITION`, with the reason `GONE_BACK_IN_TIME`: `CompareHistory` has stopped the gateway.
+    - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and either this
+      gateway has not been compared with the repository yet, or no shipment is known to contain the sealed run.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
     """
     RecordShipment: _grpc.UnaryUnaryMultiCallable[_payout_pb2.RecordShipmentRequest, _payout_pb2.RecordShipmentResponse]
     """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
     were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
     another timeline, or has not reached `serial`.
+    """
+    CompareHistory: _grpc.UnaryUnaryMultiCallable[_payout_pb2.CompareHistoryRequest, _payout_pb2.CompareHistoryResponse]
+    """Compares the off-site repository's newest history with the gateway's database. `cluster ship` calls it.
+
+    It fails with `FAILED_PRECONDITION` and the reason `GONE_BACK_IN_TIME` if the database lacks a record. The
+    gateway then starts no transaction and releases no payout file until the cluster has been recovered.
+    """
+    ReleasePayoutFiles: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ReleasePayoutFilesRequest, _payout_pb2.ReleasePayoutFilesResponse]
+    """Allows the download of the runs that are sealed now, although the repository cannot be used. That lasts until
+    the gateway restarts. `cluster ship --release-payouts` calls it. It fails with `FAILED_PRECONDITION` and the
+    reason `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
     """
     ResolvePayouts: _grpc.UnaryUnaryMultiCallable[_payout_pb2.ResolvePayoutsRequest, _payout_pb2.ResolvePayoutsResponse]
     """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
@@ -274,7 +288,9 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
     ListPayoutRuns: _aio.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutRunsRequest, _payout_pb2.ListPayoutRunsResponse]  # type: ignore[assignment]
     """Returns a page of the runs, newest first."""
     GetPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.GetPayoutRunRequest, _payout_pb2.GetPayoutRunResponse]  # type: ignore[assignment]
-    """Returns one run, or fails with `NOT_FOUND`."""
+    """Returns one run, or fails with `NOT_FOUND`. With `for_spreadsheet`, it can also fail with the reasons
+    `NOT_SHIPPED` and `GONE_BACK_IN_TIME` of `DownloadPayoutFile`.
+    """
     ListPayouts: _aio.UnaryUnaryMultiCallable[_payout_pb2.ListPayoutsRequest, _payout_pb2.ListPayoutsResponse]  # type: ignore[assignment]
     """Returns a page of up to 500 payouts that match every filter, in the order of their IDs. At least one filter
     is required. A page may be empty although another one follows.
@@ -291,14 +307,26 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
       the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
     - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
       download, corrections.
-    - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
-      known to contain the sealed run yet.
+    - `FAILED_PRECONDITION`, with the reason `GONE_BACK_IN_TIME`: `CompareHistory` has stopped the gateway.
+    - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and either this
+      gateway has not been compared with the repository yet, or no shipment is known to contain the sealed run.
     - `DATA_LOSS`: the records no longer give the file that was sealed.
     """
     RecordShipment: _aio.UnaryUnaryMultiCallable[_payout_pb2.RecordShipmentRequest, _payout_pb2.RecordShipmentResponse]  # type: ignore[assignment]
     """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
     were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
     another timeline, or has not reached `serial`.
+    """
+    CompareHistory: _aio.UnaryUnaryMultiCallable[_payout_pb2.CompareHistoryRequest, _payout_pb2.CompareHistoryResponse]  # type: ignore[assignment]
+    """Compares the off-site repository's newest history with the gateway's database. `cluster ship` calls it.
+
+    It fails with `FAILED_PRECONDITION` and the reason `GONE_BACK_IN_TIME` if the database lacks a record. The
+    gateway then starts no transaction and releases no payout file until the cluster has been recovered.
+    """
+    ReleasePayoutFiles: _aio.UnaryUnaryMultiCallable[_payout_pb2.ReleasePayoutFilesRequest, _payout_pb2.ReleasePayoutFilesResponse]  # type: ignore[assignment]
+    """Allows the download of the runs that are sealed now, although the repository cannot be used. That lasts until
+    the gateway restarts. `cluster ship --release-payouts` calls it. It fails with `FAILED_PRECONDITION` and the
+    reason `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
     """
     ResolvePayouts: _aio.UnaryUnaryMultiCallable[_payout_pb2.ResolvePayoutsRequest, _payout_pb2.ResolvePayoutsResponse]  # type: ignore[assignment]
     """Records what has become of payouts that the bank has rejected or returned, or that are in doubt.
@@ -503,7 +531,9 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _payout_pb2.GetPayoutRunRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_payout_pb2.GetPayoutRunResponse, _abc.Awaitable[_payout_pb2.GetPayoutRunResponse]]:
-        """Returns one run, or fails with `NOT_FOUND`."""
+        """Returns one run, or fails with `NOT_FOUND`. With `for_spreadsheet`, it can also fail with the reasons
+        `NOT_SHIPPED` and `GONE_BACK_IN_TIME` of `DownloadPayoutFile`.
+        """
 
     @_abc_1.abstractmethod
     def ListPayouts(
@@ -532,8 +562,9 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
           the run. With `ALREADY_DOWNLOADED`, the run has other downloads than `known_downloads` says.
         - `FAILED_PRECONDITION`, with the reason `PAYOUTS_STOPPED`: `GetPayoutEvidence` has entries or, for the first
           download, corrections.
-        - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and no shipment is
-          known to contain the sealed run yet.
+        - `FAILED_PRECONDITION`, with the reason `GONE_BACK_IN_TIME`: `CompareHistory` has stopped the gateway.
+        - `UNAVAILABLE`, with the reason `NOT_SHIPPED`: the cluster ships its commit log off site, and either this
+          gateway has not been compared with the repository yet, or no shipment is known to contain the sealed run.
         - `DATA_LOSS`: the records no longer give the file that was sealed.
         """
 
@@ -546,6 +577,29 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         """Tells the gateway how much of its commit log is off site, which allows the first download of the runs that
         were sealed until then. `cluster ship` calls it. It fails with `FAILED_PRECONDITION` if the gateway is on
         another timeline, or has not reached `serial`.
+        """
+
+    @_abc_1.abstractmethod
+    def CompareHistory(
+        self,
+        request: _payout_pb2.CompareHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_payout_pb2.CompareHistoryResponse, _abc.Awaitable[_payout_pb2.CompareHistoryResponse]]:
+        """Compares the off-site repository's newest history with the gateway's database. `cluster ship` calls it.
+
+        It fails with `FAILED_PRECONDITION` and the reason `GONE_BACK_IN_TIME` if the database lacks a record. The
+        gateway then starts no transaction and releases no payout file until the cluster has been recovered.
+        """
+
+    @_abc_1.abstractmethod
+    def ReleasePayoutFiles(
+        self,
+        request: _payout_pb2.ReleasePayoutFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_payout_pb2.ReleasePayoutFilesResponse, _abc.Awaitable[_payout_pb2.ReleasePayoutFilesResponse]]:
+        """Allows the download of the runs that are sealed now, although the repository cannot be used. That lasts until
+        the gateway restarts. `cluster ship --release-payouts` calls it. It fails with `FAILED_PRECONDITION` and the
+        reason `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
         """
 
     @_abc_1.abstractmethod

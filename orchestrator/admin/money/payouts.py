@@ -95,7 +95,8 @@ def download(gateway: AdminClient, run_id: str, actor: str) -> pb.DownloadPayout
             progress.update("waiting for the next off-site shipment, which runs every minute")
             time.sleep(_POLL_INTERVAL_S)
     raise CommandError(
-        "the run has not been shipped off site: repair what `cluster ship` reports, and then run"
+        "the off-site repository has not confirmed the run: repair what `cluster ship` reports or, if the"
+        " repository cannot be reached, run `cluster ship --release-payouts`. Then run"
         f" `cluster payout download {run_id}`"
     )
 

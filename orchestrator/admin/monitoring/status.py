@@ -215,6 +215,8 @@ def hint(nodes: Nodes) -> str:
 
 
 def _choose_hint(nodes: Nodes) -> str:
+    if any(node.role == "gateway" and node.has_warning(WarningCode.GONE_BACK_IN_TIME) for node in nodes):
+        return "see docs/how-to/recovery.md#recover-a-restored-server"
     if command := next(_urgent_hints(nodes), None):
         return f"{name_command()} {command}"
     if absent := find_absent_banks(nodes):

@@ -43,6 +43,18 @@ to_option = click.option(
     help="Go back to this moment, and discard everything after it. TIME is a time in the cluster's time zone such"
     " as '2026-01-31 10:00', a timestamp such as 2026-01-31T10:00:00Z, or an age such as 1h.",
 )
+from_repository_option = click.option(
+    "--from-repository",
+    is_flag=True,
+    help="If the cluster has gone back in time, as after the restore of a snapshot, bring back the history of the"
+    " off-site repository. The payments since the restore are listed, and set aside.",
+)
+keep_local_option = click.option(
+    "--keep-local",
+    is_flag=True,
+    help="If the cluster has gone back in time, keep its history, and give up the records that only the off-site"
+    " repository has.",
+)
 _SHARED_OPTIONS = (
     click.option("-y", "--yes", is_flag=True, help="Carry out the plan without asking for confirmation."),
     click.option(
@@ -82,6 +94,8 @@ def recovery_options(command: Callable[..., None]) -> Callable[..., None]:
 )
 @keys_option
 @to_option
+@from_repository_option
+@keep_local_option
 @click.option(
     "--rehearse",
     "is_rehearsal",
@@ -109,6 +123,9 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     Nothing that was granted later survives, and everything that was withdrawn later stays withdrawn.
     Until the cluster is started again, a plain `cluster recover` undoes that step.
 
+    A server that was restored from a snapshot stops, because the off-site repository has later records.
+    `--from-repository` or `--keep-local` ends that stop.
+
     With BANK, the gateway must be running, and the other banks keep paying. The command stops that bank, rebuilds
     its ledger from the gateway's decisions, starts the bank, and readmits it. A bank that runs elsewhere is only
     readmitted, after `start --recover` has rebuilt its ledger on its own host.
@@ -123,6 +140,7 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
       cluster recover --keys keys.gpg
       cluster recover --backup /mnt/backups --keys keys.gpg
       cluster recover --to "2026-12-01 09:30"
+      cluster recover --from-repository
       cluster recover HDFC
       cluster recover --rehearse --keys keys.gpg
     """
@@ -130,8 +148,12 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
     from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record
 
     options = read_options(values, is_rehearsal=is_rehearsal)
-    if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None):
-        raise click.UsageError("--to and --dry-run cannot be combined with BANK or --rehearse")
+    if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None or options.choice):
+        raise click.UsageError(
+            "--to, --from-repository, --keep-local and --dry-run cannot be combined with BANK or --rehearse"
+        )
+    if options.backup and values.get("from_repository"):
+        raise click.UsageError("--from-repository downloads its backup, so omit --backup")
     if bank is not None:
         if is_rehearsal or options.is_unauthenticated:
             raise click.UsageError("BANK cannot be combined with --rehearse or --unauthenticated")
@@ -177,8 +199,13 @@ def restore(**values: Any) -> None:
 def read_options(values: dict[str, Any], *, is_rehearsal: bool = False) -> RecoveryOptions:
     """Convert the values of the command-line options. Raises `click.UsageError`."""
     from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
+    from nodes.core.history.witness import Choice
     from nodes.recovery.options import RecoveryOptions
 
+    choices = {Choice.REPOSITORY: values.get("from_repository"), Choice.LOCAL: values.get("keep_local")}
+    chosen = [choice for choice, is_chosen in choices.items() if is_chosen]
+    if len(chosen) + (values["to_us"] is not None) > 1:
+        raise click.UsageError("pass only one of --to, --from-repository and --keep-local")
     if not is_valid_justification(values["reason"]):
         raise click.UsageError(f"--reason must be one line of 1 to {JUSTIFICATION_MAX} characters")
     if not is_user_name(values["actor"]):
@@ -189,6 +216,7 @@ def read_options(values: dict[str, Any], *, is_rehearsal: bool = False) -> Recov
         backup=values["backup"],
         keys=values.get("keys_file"),
         to_us=values["to_us"],
+        choice=next(iter(chosen), None),
         is_unauthenticated=values["unauthenticated"],
         dry_run=values["dry_run"],
         announce=_announce,

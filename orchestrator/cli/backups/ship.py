@@ -5,7 +5,7 @@ from pathlib import Path
 import click
 
 from nodes.common.errors import CommandError
-from orchestrator.cli.options import folder_option, lifeline_option, output_option
+from orchestrator.cli.options import by_option, folder_option, lifeline_option, output_option
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import sigterm_as_ctrl_c
@@ -16,7 +16,21 @@ from orchestrator.output.errors import sigterm_as_ctrl_c
 @click.option(
     "--take-over",
     is_flag=True,
-    help="Use a repository to which another cluster directory shipped last. That cluster then stops shipping.",
+    help="Use a repository to which another cluster directory shipped last. That cluster then stops shipping."
+    " The command refuses if the repository has records that this cluster lacks.",
+)
+@click.option(
+    "--release-payouts",
+    is_flag=True,
+    help="If the repository cannot be reached or written, let the sealed payout runs be downloaded without it."
+    " First make sure that the server has not been restored from a snapshot, and that the real bank has none of"
+    " their transfers.",
+)
+@by_option
+@click.option(
+    "--compare-only",
+    is_flag=True,
+    help="Compare the repository with the database of the running gateway, as every start does, and ship nothing.",
 )
 @click.option(
     "--check", is_flag=True, help="Read and check all data in the repository, instead of the daily share."
@@ -25,12 +39,26 @@ from orchestrator.output.errors import sigterm_as_ctrl_c
 @lifeline_option
 @output_option
 @folder_option
-def ship(*, init: bool, take_over: bool, check: bool, quiet: bool, output: str, folder: ClusterFolder) -> None:
+def ship(
+    *,
+    init: bool,
+    take_over: bool,
+    release_payouts: bool,
+    actor: str,
+    compare_only: bool,
+    check: bool,
+    quiet: bool,
+    output: str,
+    folder: ClusterFolder,
+) -> None:
     """Copy the backups and the commit log to the restic repository in `backups.offsite`.
 
     The supervisor runs this command every minute. The first run generates a password and creates the repository,
     and one run a day checks a share of the data, and deletes old snapshots. On a new machine,
     `cluster recover --keys FILE` downloads everything.
+
+    Each run first compares the repository with the gateway's database. If the cluster has gone back in time, as
+    after the restore of a snapshot, nothing is shipped, and the gateway stops until you have recovered it.
 
     \b
     Examples:
@@ -51,8 +79,20 @@ def ship(*, init: bool, take_over: bool, check: bool, quiet: bool, output: str, 
         from orchestrator.deploy.processes import BACKUPS_PATH, COMMIT_LOG_PATH
 
         backups, logs = Path(BACKUPS_PATH), Path(COMMIT_LOG_PATH)
-    with sigterm_as_ctrl_c():
-        record = shipping.ship(config, backups, logs, init=init, take_over=take_over, check=check)
+    try:
+        with sigterm_as_ctrl_c():
+            if compare_only or release_payouts:  # This takes no lock, which a shipment that hangs would hold.
+                shipping.compare(config)
+            if compare_only:
+                return
+            record = shipping.ship(config, backups, logs, init=init, take_over=take_over, check=check)
+    except CommandError as error:
+        if not release_payouts or isinstance(error, shipping.HistoryConflict):
+            raise
+        shipping.release_payouts(config, actor)
+        text = f"warning: {error}\nThe payout runs that are sealed now can be downloaded until the next restart."
+        print_result(output, text, are_payouts_released=True)
+        return
     lines = ["The repository contains the commit log and the backups."]
     if not record.has_backup:
         lines = ["The repository contains the commit log, but no backup yet: run `cluster backup`."]

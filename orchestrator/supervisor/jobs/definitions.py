@@ -32,7 +32,8 @@ def list_jobs(config: ClusterConfig) -> list[Job]:
                 )
             )
     if config.offsite:
-        jobs.append(Job(EventCode.SHIPMENT, shipment_command(config.folder), interval_s=SHIPMENT_INTERVAL_S))
+        command, at_start = shipment_command(config.folder), ["--compare-only"]
+        jobs.append(Job(EventCode.SHIPMENT, command, interval_s=SHIPMENT_INTERVAL_S, start_options=at_start))
     return jobs
 
 

@@ -13,7 +13,7 @@ import signal
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo
 
@@ -27,6 +27,7 @@ from orchestrator.supervisor.process import run_command
 
 _CLOCK_CHECK_INTERVAL_S = 4.0
 _START_DELAY_MAX_S = 300.0
+_START_CHECK_INTERVAL_S = 0.5
 _RETRY_DELAY_S = 30.0
 _RETRY_DELAY_MAX_S = 3600.0
 _DURATION_MAX_S = 12 * 3600.0
@@ -51,6 +52,8 @@ class Job:
     """The number of days between two runs of a job with ``at``. The delays after a failure grow in proportion."""
     after: str = ""
     """The name of another job. While that job is due, this one waits."""
+    start_options: list[str] = field(default_factory=list)
+    """If there are any, the command also runs with these options as soon as the cluster has started."""
 
     def is_due(self, done_s: float, now_s: float) -> bool:
         """Return whether the job must run, if its last completed run began at ``done_s``. Both are Unix times."""
@@ -106,6 +109,11 @@ class JobRunner:
         deadline_s = time.monotonic() + _START_DELAY_MAX_S
         while self._job.at and not is_cluster_ready() and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))
+        while self._job.start_options and not self.is_due():
+            if is_cluster_ready():
+                await self._run_once(*self._job.start_options)
+                break
+            await asyncio.sleep(_START_CHECK_INTERVAL_S)
         delay_s, first = _RETRY_DELAY_S, runners.get(self._job.after)
         while True:
             is_waiting = (first and first.is_due()) or not may_run(self._job.name)
@@ -116,10 +124,10 @@ class JobRunner:
                 delay_s = _RETRY_DELAY_S
                 await asyncio.sleep(until_tick_s(_CLOCK_CHECK_INTERVAL_S))
 
-    async def _run_once(self) -> bool:
+    async def _run_once(self, *options: str) -> bool:
         """Run the command, and return whether it has completed."""
         job, began_s = self._job, time.time()
-        command = [*job.command, "--lifeline-fd", str(self._lifeline_fd)]
+        command = [*job.command, *options, "--lifeline-fd", str(self._lifeline_fd)]
         try:
             async with asyncio.timeout(_DURATION_MAX_S):
                 code, lines = await run_command(command, self._lifeline_fd, niceness=_NICENESS)

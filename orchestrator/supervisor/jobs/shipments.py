@@ -57,6 +57,15 @@ class ShipmentRecord:
     """When the last run found that the saved keys are out of date, if it did."""
     recovered_s: float = 0.0
     """When the cluster was recovered, if it has shipped no commit log since."""
+    sent_mark: str = ""
+    """The tag with the mark of the last snapshot that this directory has begun to send."""
+    ahead_host: str = ""
+    """The owner of the snapshots whose records the gateway lacked at the last comparison, if it lacked any."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the gateway lacked records at the last comparison, and has not been recovered since."""
+        return bool(self.ahead_host) and not self.recovered_s
 
     def list_safe_backups(self, setting: str) -> set[str]:
         """Return the backups that were shipped to ``setting``, unless a recovery might be unable to read them."""

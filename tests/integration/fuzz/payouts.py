@@ -38,6 +38,8 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "ResolveDebits": _BY_STAFF
     | {"entry_ids": [_DEBIT], "withdrawals": [{"account": "alice@ICICI", "amount_minor": 1}], "loss_minor": 1},
     "RecordShipment": {"timeline": 1, "serial": 1},
+    "CompareHistory": {"marks": [{"is_from_copy": True}], "is_owner": True, "serial": 1},
+    "ReleasePayoutFiles": {"actor": "priya"},
     "ResolvePayouts": _BY_STAFF | {"payout_ids": [_SEALED], "resolution": "PAYOUT_RESOLUTION_PAID_BY_HAND"},
 }
 

@@ -1,17 +1,11 @@
-"""Hands out the file of a payout run, and records each download.
-
-No recovery can undo a file that has reached the real bank. If the cluster ships its commit log off site, the first
-download therefore waits until a shipment contains the sealed run. `cluster ship` reports how far it has shipped
-every minute. The report is kept only in memory, because storing it would leave another commit to ship, so a new
-leader refuses until the next report.
-"""
+"""Hands out the file of a payout run, and records each download."""
 
 import asyncio
 
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payouts import Download, Payout, PayoutRun, downloads_of, with_download
-from nodes.gateway.batch import GatewayState
+from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
@@ -19,30 +13,25 @@ from nodes.gateway.services.payments.submitter import actor_of
 from nodes.gateway.services.payout_evidence.stops import require_no_open_corrections, require_no_open_entries
 from nodes.gateway.services.payouts.codec import downloads_to_proto
 from nodes.gateway.services.payouts.pain import digest_file, write_file
+from nodes.gateway.services.payouts.witness import Witness
 from nodes.rpc.context import current_caller
-from nodes.rpc.errors import DataLoss, FailedPrecondition, NotFound, Unavailable
-from nodes.storage.commit_log import NO_SERIAL
+from nodes.rpc.errors import DataLoss, FailedPrecondition, NotFound
 from nodes.storage.gateway_tables import TableReader, save_payouts
-
-_RETRY_AFTER_S = 5.0
 
 
 class Downloads:
-    """Serves the downloads for one term of leadership. ``needs_shipment`` says that the cluster ships off site."""
+    """Serves the downloads for one term of leadership."""
 
-    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, *, needs_shipment: bool) -> None:
+    def __init__(self, engine: PaymentEngine, audit: PaymentAuditLog, witness: Witness) -> None:
         self._engine = engine
         self._audit = audit
-        self._needs_shipment = needs_shipment
-        self._shipped = 0, NO_SERIAL
-        """The timeline and the serial number up to which the commit log has been shipped."""
+        self._witness = witness
 
-    async def record_shipment(self, request: pb.RecordShipmentRequest) -> None:
-        """Remember the end of the shipped log. Raises `FailedPrecondition` unless it is in the current history."""
-        position = await self._engine.query(lambda state: state.store.tables.position())
-        if request.timeline != position.timeline or request.serial > position.serial:
-            raise FailedPrecondition("the shipped commit log does not belong to the gateway's current history")
-        self._shipped = request.timeline, request.serial
+    async def require_exportable(self, run_id: str, state: ReadState) -> None:
+        """Raise `RpcError` if transfers could be made from a run's spreadsheet, although its file is held back."""
+        run = await _load_run(state.store.tables, run_id)
+        if not await state.store.tables.payouts.is_executed(run):
+            self._witness.require_released(run)
 
     async def download(self, request: pb.DownloadPayoutFileRequest) -> pb.DownloadPayoutFileResponse:
         """Commit a download, and then return the file. Raises `RpcError`, as payout.proto describes."""
@@ -78,8 +67,7 @@ class Downloads:
 
     async def _load(self, tables: TableReader, run_id: str) -> tuple[PayoutRun, list[Payout]]:
         """Return a run and its transfers. Raises `RpcError` unless they may be sent to the bank now."""
-        if not (run_id.isascii() and run_id.isprintable() and (run := await tables.payouts.load_run(run_id))):
-            raise NotFound("there is no payout run with this ID")
+        run = await _load_run(tables, run_id)
         if not run.sealed_at_us:
             raise FailedPrecondition(
                 f"the payout run {run.id} has no file yet", advice="finish it, or abandon the rest"
@@ -90,14 +78,7 @@ class Downloads:
                 advice="resolve any payout that the bank has not sent",
                 reason="FILE_EXECUTED",
             )
-        # A log that was begun by a later recovery has a serial number only once it contains every table.
-        if self._needs_shipment and not run.downloads and self._shipped < (run.sealed_timeline, run.sealed_serial):
-            raise Unavailable(
-                "the payout run has not been shipped off site yet, so a recovery could forget its file",
-                retry_after_s=_RETRY_AFTER_S,
-                advice="try again in a minute, and ask the administrator to run `cluster ship` if this lasts",
-                reason="NOT_SHIPPED",
-            )
+        self._witness.require_released(run)
         if not (payouts := [payout for payout in await tables.payouts.of_run(run.id) if not payout.left_out]):
             raise FailedPrecondition(f"the payout run {run.id} has no file, because every payout was left out")
         if any(it.resolution or it.pending_resolution or it.is_in_doubt or it.is_erased for it in payouts):
@@ -107,3 +88,9 @@ class Downloads:
                 reason="FILE_OBSOLETE",
             )
         return run, payouts
+
+
+async def _load_run(tables: TableReader, run_id: str) -> PayoutRun:
+    if not (run_id.isascii() and run_id.isprintable() and (run := await tables.payouts.load_run(run_id))):
+        raise NotFound("there is no payout run with this ID")
+    return run

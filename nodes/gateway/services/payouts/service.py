@@ -24,6 +24,7 @@ from nodes.gateway.services.payouts.resolution_action import RESOLVE_PAYOUTS
 from nodes.gateway.services.payouts.resolutions import Resolver
 from nodes.gateway.services.payouts.run_action import ABANDON_PAYOUT_RUN, START_PAYOUT_RUN
 from nodes.gateway.services.payouts.runs import abandon_run, start_run
+from nodes.gateway.services.payouts.witness import Witness
 from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller, peer_host
 
@@ -42,7 +43,7 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         submitter: Submitter,
         note_change: Callable[[], None] = lambda: None,
         *,
-        needs_shipment: bool = False,
+        witness: Witness | None = None,
         statements: BankStatementService | None = None,
     ) -> None:
         self._engine = engine
@@ -54,7 +55,8 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self._note_change = note_change
         statements = statements or BankStatementService(engine, audit, self._funder)
         self._resolver = Resolver(engine, audit, submitter, access.currency, statements)
-        self._downloads = Downloads(engine, audit, needs_shipment=needs_shipment)
+        self._witness = witness or Witness(engine, audit, needs_shipment=False)
+        self._downloads = Downloads(engine, audit, self._witness)
 
     async def GetPayoutStatus(
         self, request: pb.GetPayoutStatusRequest, context: Context
@@ -132,6 +134,8 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
 
     async def GetPayoutRun(self, request: pb.GetPayoutRunRequest, context: Context) -> pb.GetPayoutRunResponse:
         """Return one run."""
+        if request.for_spreadsheet:
+            await self._engine.read(partial(self._downloads.require_exportable, request.run_id))
         return pb.GetPayoutRunResponse(run=await self._engine.read(partial(records.describe_run, request.run_id)))
 
     async def ListPayouts(self, request: pb.ListPayoutsRequest, context: Context) -> pb.ListPayoutsResponse:
@@ -148,8 +152,21 @@ class PayoutService(payout_pb2_grpc.PayoutServiceServicer):
         self, request: pb.RecordShipmentRequest, context: Context
     ) -> pb.RecordShipmentResponse:
         """Note how much of the commit log is off site."""
-        await self._downloads.record_shipment(request)
+        await self._witness.record_shipment(request)
         return pb.RecordShipmentResponse()
+
+    async def CompareHistory(
+        self, request: pb.CompareHistoryRequest, context: Context
+    ) -> pb.CompareHistoryResponse:
+        """Stop the gateway if the off-site repository has a record that the database lacks."""
+        return await self._witness.compare(request)
+
+    async def ReleasePayoutFiles(
+        self, request: pb.ReleasePayoutFilesRequest, context: Context
+    ) -> pb.ReleasePayoutFilesResponse:
+        """Allow the download of the sealed runs without the repository."""
+        await self._witness.release(request)
+        return pb.ReleasePayoutFilesResponse()
 
     @runs(RESOLVE_PAYOUTS)
     async def ResolvePayouts(

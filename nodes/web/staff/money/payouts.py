@@ -319,7 +319,8 @@ async def export_run(
     console: CurrentConsole, session: CurrentSession, run_id: _RunId, dialect: Dialect = "standard"
 ) -> Response:
     """Download the spreadsheet of a run. Transfers can be made from it, so a download must have been recorded."""
-    if not (run := await _get_run(console, session, run_id)).downloads:
+    query = pb.GetPayoutRunRequest(run_id=run_id, for_spreadsheet=True)
+    if not (run := (await session.call(console, query)).run).downloads:
         raise FailedPrecondition(
             "this run has not been downloaded yet: an operator must do that on its page first"
         )

@@ -73,7 +73,7 @@ def test_every_error_reason_of_the_gateway_is_documented_and_has_its_own_message
     sent = {*re.findall(r'\breason="([A-Z_]+)"', source), *PayeeFault}
     assert sent == {*re.findall(r"(?m)^\| `([A-Z_]+)` ", (ROOT / "docs/reference/status-codes.md").read_text())}
     # No customer's page handles a file or a payout run, or sets another user's password.
-    sent -= {"DUPLICATE_FILE", "FILE_OBSOLETE", "NOT_SHIPPED", "HAS_PASSKEY"}
+    sent -= {"DUPLICATE_FILE", "FILE_OBSOLETE", "NOT_SHIPPED", "GONE_BACK_IN_TIME", "HAS_PASSKEY"}
     sent -= {"FILE_EXECUTED", "ALREADY_DOWNLOADED", "MAYBE_PAID", "PAYOUTS_STOPPED", "RECOVERY_UNCONFIRMED"}
     sent -= {"RECALL_IN_PAYOUT"}
     messages = {explain(received(errors.NotFound(WORDING, reason=reason))) for reason in ["", *sent]}

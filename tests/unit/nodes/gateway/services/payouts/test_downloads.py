@@ -11,6 +11,7 @@ from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import LeftOut, PayoutResolution
 from nodes.gateway.services.payouts import downloads, records
 from nodes.gateway.services.payouts.pain import digest_file, write_file
+from nodes.gateway.services.payouts.witness import Witness
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import DataLoss, FailedPrecondition, InvalidArgument, NotFound, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts, with_serial
@@ -30,7 +31,8 @@ class Desk:
         self.lead(needs_shipment=False)
 
     def lead(self, *, needs_shipment=True):
-        self.downloads = downloads.Downloads(self.engine, Mock(), needs_shipment=needs_shipment)
+        self.witness = Witness(self.engine, Mock(), needs_shipment=needs_shipment)
+        self.downloads = downloads.Downloads(self.engine, Mock(), self.witness)
 
     async def save(self, *payouts, position=(10, 7), **run_fields):
         changes = with_serial(save_payouts(payouts, [replace(SEALED, **run_fields)]), *position)
@@ -41,7 +43,9 @@ class Desk:
         return await self.downloads.download(pb.DownloadPayoutFileRequest(run_id=run_id, actor=actor, **fields))
 
     async def ship(self, timeline, serial):
-        await self.downloads.record_shipment(pb.RecordShipmentRequest(timeline=timeline, serial=serial))
+        set_caller(OPERATOR)
+        await self.witness.compare(pb.CompareHistoryRequest(is_owner=True))
+        await self.witness.record_shipment(pb.RecordShipmentRequest(timeline=timeline, serial=serial))
 
     async def refuses(self, error, reason=""):
         with pytest.raises(error) as raised:
@@ -119,6 +123,7 @@ async def test_the_first_download_waits_until_a_shipment_contains_the_seal(desk,
     await desk.ship(10, 5)
     assert (await desk.download()).content == (CONTENT if version else b"")
     desk.lead()
+    await desk.ship(10, 0)
     assert (await desk.download()).earlier_downloads
 
 
