@@ -61,6 +61,7 @@ from nodes.core.ledger import (
 )
 from nodes.core.mandates import ENDS_AT_MAX_US, allowance_key, end_key, started_at
 from nodes.core.models import (
+    BY_OPERATOR,
     THE_BANK,
     AttemptKey,
     AttemptRecord,
@@ -211,7 +212,7 @@ class Participant:
         is_plain = is_plain and debit.status is credit.status is _ACTIVE and not ledger.closing
         reason = _NO_REASON
         if not (is_plain or is_replay):
-            reason = self._check_reference(prepare, hold) or self._check_status(hold.kind, debit, credit)
+            reason = self._check_reference(prepare, hold) or self._check_status(hold, debit, credit)
         if reason := reason or _check_funds(hold, debit, credit, ledger.incoming.get(hold.credit_account, 0)):
             return self._vote_no(prepare, reason)
         if self.ceiling_minor is not None and not is_replay:
@@ -296,13 +297,15 @@ class Participant:
             return Reason.NOT_AUTHORIZED
         return check_deadline(hold.kind, grant, accepted_at_us)
 
-    def _check_status(self, kind: Kind, debit: Account, credit: Account) -> Reason:
-        ledger = self.ledger
+    def _check_status(self, hold: Hold, debit: Account, credit: Account) -> Reason:
+        ledger, kind = self.ledger, hold.kind
         if kind in NEVER_BLOCKED:
             return Reason.NONE
         if debit.status is AccountStatus.CLOSED or debit.name in ledger.closing:
             return Reason.ACCOUNT_CLOSED
-        if debit.status is AccountStatus.FROZEN and kind not in BLOCKED_ONLY_BY_CLOSURE:
+        # An operator must be able to take a fraud's money back without letting the suspect pay meanwhile.
+        is_reversal = kind is Kind.REFUND and hold.initiator == BY_OPERATOR
+        if debit.status is AccountStatus.FROZEN and kind not in BLOCKED_ONLY_BY_CLOSURE and not is_reversal:
             return Reason.ACCOUNT_FROZEN
         if credit.status is not AccountStatus.ACTIVE or credit.name in ledger.closing:
             return Reason.PAYEE_CANNOT_RECEIVE

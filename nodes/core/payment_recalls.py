@@ -93,12 +93,17 @@ class PaymentRecall(Record, frozen=True):
         """When the recall expires unless it has been answered."""
         return self.requested_at_us + ANSWER_US
 
+    @property
+    def lacks_acceptance(self) -> bool:
+        """Whether the money has returned, but a recovery has lost the acceptance, which its bank will repeat."""
+        return self.state is RecallState.RETURNED and not self.answered_at_us
+
 
 def recall_id_of(transaction_id: str, number: int) -> str:
-    """Return the ID of a payment's recall that follows ``number`` earlier ones.
+    """Return one of the `PER_PAYMENT_MAX` IDs that the recalls of a payment can have.
 
     The payment IDs of the reversal are derived from this ID. If a recovery loses a recall but rescues its
-    reversal, the repeated recall therefore finds that reversal, and does not return the money again.
+    reversal, trying all numbers therefore finds that reversal. A count of the stored recalls would not.
     """
     return "rcl_" + sha256(f"{transaction_id} {number}".encode()).hexdigest()[:20]
 

@@ -19,7 +19,11 @@ CHECK_LISTED_CREDITS = (
 )
 RECOVERED_WINDOW = (
     "This window replaces the windows that were lost with the gateway's database. It contains only the amounts"
-    " that they settled."
+    " that they settled. Their other debts are part of the next window."
+)
+REBILLED = (
+    "may include amounts that were billed before, in a window that a recovery has lost: the two banks must deduct"
+    " what they have already transferred for that window"
 )
 
 

@@ -43,6 +43,16 @@ CAUSES: dict[int, str] = {
 }
 
 
+def explain_declined_reversal(reason: int, payer: str, payee: str) -> str:
+    """Like `explain_decline`, for an operator's reversal. Only a bank's own ledger declines that for a freeze."""
+    if reason != Reason.ACCOUNT_FROZEN:
+        return explain_decline(reason, payer, payee)
+    return (
+        f"{payer} is frozen in its bank's own ledger; that bank must allow this debit there, and the reversal can"
+        " then be tried again"
+    )
+
+
 def explain_decline(reason: int, payer: str = "", payee: str = "") -> str:
     """Return the cause of a decline as a clause that can follow "because". It names the accounts, if given."""
     cause = CAUSES.get(reason, f"the reason code {reason} is unknown to this release")

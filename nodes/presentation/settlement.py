@@ -85,7 +85,7 @@ def summary_to_json(window: pb.Window) -> dict[str, object]:
     document = {
         name: getattr(window, name)
         for name in window.DESCRIPTOR.fields_by_name
-        if name not in ("banks", "debts", "settled_debts", "settlements")
+        if name not in ("banks", "debts", "settled_debts", "rebilled_debts", "settlements")
     }
     times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
     return (
@@ -101,6 +101,7 @@ def report_to_json(window: pb.Window, balances: Sequence[pb.WindowBalance] = ())
         "banks": [*map(_row_to_json, window.banks)],
         "debts": [*map(_row_to_json, window.debts)],
         "settled_debts": [*map(_row_to_json, window.settled_debts)],
+        "rebilled_debts": [*map(_row_to_json, window.rebilled_debts)],
         "settlements": [*map(_settlement_to_json, window.settlements)],
         "balances": [*map(_row_to_json, balances)],
     }

@@ -24,6 +24,7 @@ from nodes.core.history.witness import STOP_NOTE, Choice, Stop
 from nodes.core.limits import UserLimits
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
+from nodes.core.settlement import Debt
 from nodes.core.users.registry import NO_LIMITS, DeclaredUser
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.cash.drawers import signed_minor
@@ -104,6 +105,8 @@ class GatewayRecoveryResult(Struct, kw_only=True):
     epoch: int = 0
     windows: dict[int, bool] = {}
     """Maps the number of each settlement window that replaces lost windows to whether it is settled."""
+    billed_debts: list[Debt] = []
+    """The unconfirmed debts of the lost windows, which the open window asks for again."""
     without_password: list[str] = []
     payouts_in_doubt: list[Doubt] = []
     unsigned: list[str] = []
@@ -234,6 +237,7 @@ async def complete_history(
         result.losses += [f"The ledgers reach further: {claim or proof}."] if claim or proof else []
         await rescue.append(witnesses.build_trial, start.copied.epoch, order.time_zone)
         result.windows = await rescue.append_windows(order.actor, time.time_ns() // 1000)
+        result.billed_debts = await rescue.list_billed(position.head.last_sequence, order.time_zone)
     elif claim:
         result.losses.append(f"A ledger claims a later history without proof, and is not believed: {claim}.")
         rescue.drop_all()

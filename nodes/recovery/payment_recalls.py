@@ -1,7 +1,7 @@
 """Takes the payment recalls back in time."""
 
 from nodes.core.payment_recalls import take_back
-from nodes.gateway.services.payment_recalls.cases import load_cases, payment_key
+from nodes.gateway.services.recall_cases.cases import load_cases, payment_key
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.interface import GatewayStore
 from nodes.storage.recall_tables import PAYMENT_RECALL

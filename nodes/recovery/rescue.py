@@ -25,7 +25,7 @@ from nodes.bank.batch import BankState, commit, load_state
 from nodes.bank_history.dropped import DroppedPosting, postings_of_entry
 from nodes.common.progress import Progress
 from nodes.core.history.hash_chain import HashChain, PeerCheckpoint
-from nodes.core.history.records import RECORDS_LOST, BankRecords
+from nodes.core.history.records import RECORDS_LOST, RECORDS_PAGE, BankRecords
 from nodes.core.ledger import Entry, Hold
 from nodes.core.models import (
     UNKNOWN_USER,
@@ -42,7 +42,8 @@ from nodes.core.models import (
 )
 from nodes.core.participant import Participant
 from nodes.core.process_names import GATEWAY
-from nodes.core.settlement import Window, Windows
+from nodes.core.settlement import Debt, Window, Windows, debt_of, window_number
+from nodes.core.totals import Flow, Totals
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import check_gateway_checkpoint
 from nodes.gateway.batch import cancelled_debts
@@ -151,6 +152,32 @@ class Rescue:
             chained.append(replace(window, entry=hash_chain.head.number))
         await store.commit(GatewayChanges(chain=hash_chain.take_changes(), windows=chained))
         return {window.number: bool(window.settled_at_us) for window in chained if window.is_recovered}
+
+    async def list_billed(self, after: int, time_zone: tzinfo) -> list[Debt]:
+        """Return the unconfirmed debts of the lost windows. Call it after `append_windows`.
+
+        ``after`` is the last sequence number before the rescued decisions. No ledger records the close of a
+        window, so the amounts are those at the first confirmation in the newest of the lost windows.
+        """
+        store, windows = self._store, Windows(await self._store.windows())
+        last = next(reversed(windows.closed.values()), None)
+        orders = [order for order, _ in self._rebuilt.settlements if order.key not in self._dropped]
+        orders = [order for order in orders if last and last.is_recovered and window_number(order) == last.number]
+        if not orders:
+            return []
+        totals, later, keys = await current_totals(store, time_zone), Totals(0), {order.key for order in orders}
+        is_later, until = False, totals.sequence
+        for start in range(after, until, RECORDS_PAGE):
+            for decision in await store.read_decisions(start, min(start + RECORDS_PAGE, until)):
+                if is_later := is_later or decision.transaction.key in keys:
+                    later.replay([decision], time_zone)
+        billed = windows.current(totals)
+        for bank, flows in later.flows.items():
+            for other, flow in flows.items():
+                own = billed.flows.setdefault(bank, {}).setdefault(other, Flow(flow.currency))
+                own.gross_minor -= flow.gross_minor
+        confirmed = {debt_of(order).banks for order in orders}
+        return [debt for debt in billed.debts() if debt.banks not in confirmed]
 
     def count(self, *, dropped: bool) -> dict[str, int]:
         """Return the number of dropped transactions, or else of rescued ones, for each bank that has any."""

@@ -60,6 +60,8 @@ class WarningCode(StrEnum):
     CEILING_NEARLY_REACHED = auto()
     # Reported only by `cluster bank status`.
     DEBT_OPEN = auto()
+    DEBT_BLOCKED = auto()
+    DEBT_REBILLED = auto()
     CLAIM_OVERDUE = auto()
     RECALL_WAITING = auto()
     IN_DOUBT_TOO_LONG = auto()

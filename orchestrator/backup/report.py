@@ -354,6 +354,7 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
     yield _REVOKE_AGAIN
     if history.losses:
         yield "Tell the banks and merchants when the history ends. A payment that left no record is not listed."
+        yield "  A settlement window that was closed later is open again. No bank must pay its debt twice."
     if history.is_new_timeline:
         yield "If members top up by bank transfer, the latest imports and dismissals may be lost."
         yield f"  {_UPLOAD_AGAIN.format('of those imports')}"
@@ -374,6 +375,15 @@ def _describe_history(history: GatewayRecoveryResult) -> Iterator[str]:
             f"Window {number} now replaces the lost windows that had been settled."
             if is_settled
             else f"Window {number} has a settlement in doubt: resolve it, and then settle the window again."
+        )
+    if history.billed_debts:
+        yield "warning: the lost windows had also billed these debts, which nobody had confirmed:"
+    for debt in history.billed_debts:
+        yield f"  {_format_any_money(debt.amount_minor, debt.currency)} from {debt.debtor} to {debt.creditor}"
+    if history.billed_debts:
+        yield (
+            "  The amounts include any payments between the close and its first confirmation. The next `cluster"
+            " settlement close` asks for them again, so the banks must deduct what they have already transferred."
         )
 
 

@@ -33,10 +33,10 @@ def retire(
 ) -> None:
     """Remove BANK from the running cluster for good, or list whatever prevents that.
 
-    The bank's debts must be settled, its authorizations must have ended, and its accounts must be empty. The
-    command then revokes the mandates and cancels the payment requests that use the bank, revokes its certificate,
-    stops its local processes, and lists it under `retired_banks` in cluster.yaml. Its payments stay on record, but
-    can no longer be refunded. You cannot undo a retirement, or use the name again.
+    The bank's debts must be settled, its authorizations and recalls must have ended, and its accounts must be
+    empty. The command then revokes the mandates and cancels the payment requests that use the bank, revokes its
+    certificate, stops its local processes, and lists it under `retired_banks` in cluster.yaml. Its payments stay
+    on record, but can no longer be refunded. You cannot undo a retirement, or use the name again.
 
     The exit code is 1 if there are obstacles. It is safe to run the command again.
 

@@ -645,6 +645,8 @@ class ApplyUsersResponse(_message.Message):
     CHANGES_FIELD_NUMBER: _builtins.int
     NEXT_AFTER_FIELD_NUMBER: _builtins.int
     UNAPPLIED_FIELD_NUMBER: _builtins.int
+    FUNDED_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
     next_after: _builtins.str
     """The last user name that this call processed, which can come before the end of the page. In the next request,
     pass it as `after` and send the users that follow it. It is empty when all users have been processed.
@@ -657,16 +659,28 @@ class ApplyUsersResponse(_message.Message):
     def unapplied(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """With `APPLY_MODE_ADD`, the users whose entries were edited or deleted, and who now differ from the file."""
 
+    @_builtins.property
+    def funded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `APPLY_MODE_ADD`, the users who get an account with an opening balance."""
+
+    @_builtins.property
+    def dropped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `APPLY_MODE_ADD`, the users whose entries were deleted, and those of `funded` whose entries omit an
+        account with an opening balance. Together with `funded`, the edit may only have corrected a name.
+        """
+
     def __init__(
         self,
         *,
         changes: _abc.Iterable[Global___AppliedChange] | None = ...,
         next_after: _builtins.str = ...,
         unapplied: _abc.Iterable[_builtins.str] | None = ...,
+        funded: _abc.Iterable[_builtins.str] | None = ...,
+        dropped: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "next_after", b"next_after", "unapplied", b"unapplied"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "dropped", b"dropped", "funded", b"funded", "next_after", b"next_after", "unapplied", b"unapplied"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -29,7 +29,7 @@ from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 from interbank.v1 import payment_recall_pb2 as interbank_dot_v1_dot_payment__recall__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1einterbank/v1/member_bank.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/operator.proto\x1a\x1ainterbank/v1/payment.proto\x1a!interbank/v1/payment_recall.proto\"\x16\n\x14GetBankStatusRequest\"\x8b\x02\n\x15GetBankStatusResponse\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\x12\x11\n\ttime_zone\x18\x04 \x01(\t\x12,\n\x08position\x18\x05 \x01(\x0b\x32\x1a.interbank.v1.BankPosition\x12%\n\x05\x64\x65\x62ts\x18\x06 \x03(\x0b\x32\x16.interbank.v1.OpenDebt\x12&\n\x06\x63laims\x18\x07 \x03(\x0b\x32\x16.interbank.v1.OpenDebt\x12,\n\x08warnings\x18\x08 \x03(\x0b\x32\x1a.interbank.v1.CodedWarning\"s\n\x08OpenDebt\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x12\n\nother_bank\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\t\x12-\n\tclosed_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"&\n\x14GetBankReportRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\"\x9b\x02\n\x15GetBankReportResponse\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12-\n\topened_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tclosed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0cis_recovered\x18\x04 \x01(\x08\x12\x38\n\x0e\x63ounterparties\x18\x05 \x03(\x0b\x32 .interbank.v1.CounterpartyTotals\x12\x14\n\x0cwithin_count\x18\x06 \x01(\x04\x12\x14\n\x0cwithin_minor\x18\x07 \x01(\t\x12\x18\n\x10items_page_token\x18\x08 \x01(\t\"\xac\x01\n\x12\x43ounterpartyTotals\x12\x12\n\nother_bank\x18\x01 \x01(\t\x12\x11\n\tout_count\x18\x02 \x01(\x04\x12\x11\n\tout_minor\x18\x03 \x01(\t\x12\x10\n\x08in_count\x18\x04 \x01(\x04\x12\x10\n\x08in_minor\x18\x05 \x01(\t\x12\x11\n\tnet_minor\x18\x06 \x01(\t\x12\x12\n\nis_settled\x18\x07 \x01(\x08\x12\x11\n\treference\x18\x08 \x01(\t\"H\n\x13\x43onfirmClaimRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x0e\n\x06\x64\x65\x62tor\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\"\xa5\x01\n\x14\x43onfirmClaimResponse\x12\x10\n\x08\x63reditor\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x11\n\treference\x18\x04 \x01(\t\x12.\n\nsettled_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08replayed\x18\x06 \x01(\x08\"\xdb\x01\n\x17ListBankPaymentsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x0f\n\x07\x61\x63\x63ount\x18\x04 \x01(\t\x12\x17\n\x0fshort_reference\x18\x05 \x01(\t\x12\x16\n\x0etransaction_id\x18\x06 \x01(\t\x12\x17\n\x0f\x64\x65\x63ided_from_us\x18\x07 \x01(\x03\x12\x19\n\x11\x64\x65\x63ided_before_us\x18\x08 \x01(\x03\x12\x13\n\x0binclude_all\x18\t \x01(\x08\"f\n\x18ListBankPaymentsResponse\x12\x31\n\x08payments\x18\x01 \x03(\x0b\x32\x19.interbank.v1.BankPaymentB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf6\x02\n\x0b\x42\x61nkPayment\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x18\n\x10ledger_reference\x18\x02 \x01(\t\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x15\n\rdecided_at_us\x18\x04 \x01(\x03\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12&\n\x07outcome\x18\x06 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x06reason\x18\x07 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x15\n\rpayer_account\x18\x08 \x01(\t\x12\x15\n\rpayee_account\x18\t \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\n \x01(\x03\x12\x1f\n\x17original_transaction_id\x18\x0b \x01(\t\x12\x13\n\x0bis_reversal\x18\x0c \x01(\x08\x12\x12\n\x04memo\x18\r \x01(\tB\x04\xb0\xbb\x18\x01\"\x8e\x01\n\x14RecallPaymentRequest\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x31\n\x06reason\x18\x02 \x01(\x0e\x32!.interbank.v1.PaymentRecallReason\x12\x12\n\x04note\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fidempotency_key\x18\x04 \x01(\t\"D\n\x15RecallPaymentResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall\"Z\n\x16ListBankRecallsRequest\x12\x14\n\x0cwaiting_only\x18\x01 \x01(\x08\x12\x16\n\x0etransaction_id\x18\x02 \x01(\t\x12\x12\n\npage_token\x18\x03 \x01(\t\"`\n\x17ListBankRecallsResponse\x12,\n\x07recalls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.PaymentRecall\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"T\n\x13\x41\x63\x63\x65ptRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\x19\n\x0c\x61mount_minor\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0f\n\r_amount_minor\"C\n\x14\x41\x63\x63\x65ptRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall\">\n\x13RefuseRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\x14\n\x06reason\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"C\n\x14RefuseRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall2\xc9\x06\n\x11MemberBankService\x12\x64\n\rGetBankStatus\x12\".interbank.v1.GetBankStatusRequest\x1a#.interbank.v1.GetBankStatusResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rGetBankReport\x12\".interbank.v1.GetBankReportRequest\x1a#.interbank.v1.GetBankReportResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x61\n\x0c\x43onfirmClaim\x12!.interbank.v1.ConfirmClaimRequest\x1a\".interbank.v1.ConfirmClaimResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12m\n\x10ListBankPayments\x12%.interbank.v1.ListBankPaymentsRequest\x1a&.interbank.v1.ListBankPaymentsResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rRecallPayment\x12\".interbank.v1.RecallPaymentRequest\x1a#.interbank.v1.RecallPaymentResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12j\n\x0fListBankRecalls\x12$.interbank.v1.ListBankRecallsRequest\x1a%.interbank.v1.ListBankRecallsResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x61\n\x0c\x41\x63\x63\x65ptRecall\x12!.interbank.v1.AcceptRecallRequest\x1a\".interbank.v1.AcceptRecallResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12\x61\n\x0cRefuseRecall\x12!.interbank.v1.RefuseRecallRequest\x1a\".interbank.v1.RefuseRecallResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1einterbank/v1/member_bank.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1binterbank/v1/operator.proto\x1a\x1ainterbank/v1/payment.proto\x1a!interbank/v1/payment_recall.proto\"\x16\n\x14GetBankStatusRequest\"\x8b\x02\n\x15GetBankStatusResponse\x12\x0c\n\x04\x62\x61nk\x18\x01 \x01(\t\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x14\n\x0cis_connected\x18\x03 \x01(\x08\x12\x11\n\ttime_zone\x18\x04 \x01(\t\x12,\n\x08position\x18\x05 \x01(\x0b\x32\x1a.interbank.v1.BankPosition\x12%\n\x05\x64\x65\x62ts\x18\x06 \x03(\x0b\x32\x16.interbank.v1.OpenDebt\x12&\n\x06\x63laims\x18\x07 \x03(\x0b\x32\x16.interbank.v1.OpenDebt\x12,\n\x08warnings\x18\x08 \x03(\x0b\x32\x1a.interbank.v1.CodedWarning\"\x9a\x01\n\x08OpenDebt\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x12\n\nother_bank\x18\x02 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x03 \x01(\t\x12-\n\tclosed_at\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08obstacle\x18\x05 \x01(\t\x12\x13\n\x0bis_rebilled\x18\x06 \x01(\x08\"&\n\x14GetBankReportRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\"\x9b\x02\n\x15GetBankReportResponse\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12-\n\topened_at\x18\x02 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12-\n\tclosed_at\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0cis_recovered\x18\x04 \x01(\x08\x12\x38\n\x0e\x63ounterparties\x18\x05 \x03(\x0b\x32 .interbank.v1.CounterpartyTotals\x12\x14\n\x0cwithin_count\x18\x06 \x01(\x04\x12\x14\n\x0cwithin_minor\x18\x07 \x01(\t\x12\x18\n\x10items_page_token\x18\x08 \x01(\t\"\xd3\x01\n\x12\x43ounterpartyTotals\x12\x12\n\nother_bank\x18\x01 \x01(\t\x12\x11\n\tout_count\x18\x02 \x01(\x04\x12\x11\n\tout_minor\x18\x03 \x01(\t\x12\x10\n\x08in_count\x18\x04 \x01(\x04\x12\x10\n\x08in_minor\x18\x05 \x01(\t\x12\x11\n\tnet_minor\x18\x06 \x01(\t\x12\x12\n\nis_settled\x18\x07 \x01(\x08\x12\x11\n\treference\x18\x08 \x01(\t\x12\x10\n\x08obstacle\x18\t \x01(\t\x12\x13\n\x0bis_rebilled\x18\n \x01(\x08\"H\n\x13\x43onfirmClaimRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x0e\n\x06\x64\x65\x62tor\x18\x02 \x01(\t\x12\x11\n\treference\x18\x03 \x01(\t\"\xa5\x01\n\x14\x43onfirmClaimResponse\x12\x10\n\x08\x63reditor\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\t\x12\x10\n\x08\x63urrency\x18\x03 \x01(\t\x12\x11\n\treference\x18\x04 \x01(\t\x12.\n\nsettled_at\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08replayed\x18\x06 \x01(\x08\"\xdb\x01\n\x17ListBankPaymentsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x0f\n\x07\x61\x63\x63ount\x18\x04 \x01(\t\x12\x17\n\x0fshort_reference\x18\x05 \x01(\t\x12\x16\n\x0etransaction_id\x18\x06 \x01(\t\x12\x17\n\x0f\x64\x65\x63ided_from_us\x18\x07 \x01(\x03\x12\x19\n\x11\x64\x65\x63ided_before_us\x18\x08 \x01(\x03\x12\x13\n\x0binclude_all\x18\t \x01(\x08\"f\n\x18ListBankPaymentsResponse\x12\x31\n\x08payments\x18\x01 \x03(\x0b\x32\x19.interbank.v1.BankPaymentB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xf6\x02\n\x0b\x42\x61nkPayment\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x18\n\x10ledger_reference\x18\x02 \x01(\t\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x15\n\rdecided_at_us\x18\x04 \x01(\x03\x12+\n\x04kind\x18\x05 \x01(\x0e\x32\x1d.interbank.v1.TransactionKind\x12&\n\x07outcome\x18\x06 \x01(\x0e\x32\x15.interbank.v1.Outcome\x12+\n\x06reason\x18\x07 \x01(\x0e\x32\x1b.interbank.v1.DeclineReason\x12\x15\n\rpayer_account\x18\x08 \x01(\t\x12\x15\n\rpayee_account\x18\t \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\n \x01(\x03\x12\x1f\n\x17original_transaction_id\x18\x0b \x01(\t\x12\x13\n\x0bis_reversal\x18\x0c \x01(\x08\x12\x12\n\x04memo\x18\r \x01(\tB\x04\xb0\xbb\x18\x01\"\x8e\x01\n\x14RecallPaymentRequest\x12\x16\n\x0etransaction_id\x18\x01 \x01(\t\x12\x31\n\x06reason\x18\x02 \x01(\x0e\x32!.interbank.v1.PaymentRecallReason\x12\x12\n\x04note\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x17\n\x0fidempotency_key\x18\x04 \x01(\t\"D\n\x15RecallPaymentResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall\"Z\n\x16ListBankRecallsRequest\x12\x14\n\x0cwaiting_only\x18\x01 \x01(\x08\x12\x16\n\x0etransaction_id\x18\x02 \x01(\t\x12\x12\n\npage_token\x18\x03 \x01(\t\"`\n\x17ListBankRecallsResponse\x12,\n\x07recalls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.PaymentRecall\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"T\n\x13\x41\x63\x63\x65ptRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\x19\n\x0c\x61mount_minor\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0f\n\r_amount_minor\"C\n\x14\x41\x63\x63\x65ptRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall\">\n\x13RefuseRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\x14\n\x06reason\x18\x02 \x01(\tB\x04\xb0\xbb\x18\x01\"C\n\x14RefuseRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall2\xc9\x06\n\x11MemberBankService\x12\x64\n\rGetBankStatus\x12\".interbank.v1.GetBankStatusRequest\x1a#.interbank.v1.GetBankStatusResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rGetBankReport\x12\".interbank.v1.GetBankReportRequest\x1a#.interbank.v1.GetBankReportResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x61\n\x0c\x43onfirmClaim\x12!.interbank.v1.ConfirmClaimRequest\x1a\".interbank.v1.ConfirmClaimResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12m\n\x10ListBankPayments\x12%.interbank.v1.ListBankPaymentsRequest\x1a&.interbank.v1.ListBankPaymentsResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x64\n\rRecallPayment\x12\".interbank.v1.RecallPaymentRequest\x1a#.interbank.v1.RecallPaymentResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12j\n\x0fListBankRecalls\x12$.interbank.v1.ListBankRecallsRequest\x1a%.interbank.v1.ListBankRecallsResponse\"\n\x90\x02\x01\xaa\xbb\x18\x03\n\x01\x03\x12\x61\n\x0c\x41\x63\x63\x65ptRecall\x12!.interbank.v1.AcceptRecallRequest\x1a\".interbank.v1.AcceptRecallResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x12\x61\n\x0cRefuseRecall\x12!.interbank.v1.RefuseRecallRequest\x1a\".interbank.v1.RefuseRecallResponse\"\n\x90\x02\x02\xaa\xbb\x18\x03\n\x01\x03\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -65,40 +65,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETBANKSTATUSREQUEST']._serialized_end=222
   _globals['_GETBANKSTATUSRESPONSE']._serialized_start=225
   _globals['_GETBANKSTATUSRESPONSE']._serialized_end=492
-  _globals['_OPENDEBT']._serialized_start=494
-  _globals['_OPENDEBT']._serialized_end=609
-  _globals['_GETBANKREPORTREQUEST']._serialized_start=611
-  _globals['_GETBANKREPORTREQUEST']._serialized_end=649
-  _globals['_GETBANKREPORTRESPONSE']._serialized_start=652
-  _globals['_GETBANKREPORTRESPONSE']._serialized_end=935
-  _globals['_COUNTERPARTYTOTALS']._serialized_start=938
-  _globals['_COUNTERPARTYTOTALS']._serialized_end=1110
-  _globals['_CONFIRMCLAIMREQUEST']._serialized_start=1112
-  _globals['_CONFIRMCLAIMREQUEST']._serialized_end=1184
-  _globals['_CONFIRMCLAIMRESPONSE']._serialized_start=1187
-  _globals['_CONFIRMCLAIMRESPONSE']._serialized_end=1352
-  _globals['_LISTBANKPAYMENTSREQUEST']._serialized_start=1355
-  _globals['_LISTBANKPAYMENTSREQUEST']._serialized_end=1574
-  _globals['_LISTBANKPAYMENTSRESPONSE']._serialized_start=1576
-  _globals['_LISTBANKPAYMENTSRESPONSE']._serialized_end=1678
-  _globals['_BANKPAYMENT']._serialized_start=1681
-  _globals['_BANKPAYMENT']._serialized_end=2055
-  _globals['_RECALLPAYMENTREQUEST']._serialized_start=2058
-  _globals['_RECALLPAYMENTREQUEST']._serialized_end=2200
-  _globals['_RECALLPAYMENTRESPONSE']._serialized_start=2202
-  _globals['_RECALLPAYMENTRESPONSE']._serialized_end=2270
-  _globals['_LISTBANKRECALLSREQUEST']._serialized_start=2272
-  _globals['_LISTBANKRECALLSREQUEST']._serialized_end=2362
-  _globals['_LISTBANKRECALLSRESPONSE']._serialized_start=2364
-  _globals['_LISTBANKRECALLSRESPONSE']._serialized_end=2460
-  _globals['_ACCEPTRECALLREQUEST']._serialized_start=2462
-  _globals['_ACCEPTRECALLREQUEST']._serialized_end=2546
-  _globals['_ACCEPTRECALLRESPONSE']._serialized_start=2548
-  _globals['_ACCEPTRECALLRESPONSE']._serialized_end=2615
-  _globals['_REFUSERECALLREQUEST']._serialized_start=2617
-  _globals['_REFUSERECALLREQUEST']._serialized_end=2679
-  _globals['_REFUSERECALLRESPONSE']._serialized_start=2681
-  _globals['_REFUSERECALLRESPONSE']._serialized_end=2748
-  _globals['_MEMBERBANKSERVICE']._serialized_start=2751
-  _globals['_MEMBERBANKSERVICE']._serialized_end=3592
+  _globals['_OPENDEBT']._serialized_start=495
+  _globals['_OPENDEBT']._serialized_end=649
+  _globals['_GETBANKREPORTREQUEST']._serialized_start=651
+  _globals['_GETBANKREPORTREQUEST']._serialized_end=689
+  _globals['_GETBANKREPORTRESPONSE']._serialized_start=692
+  _globals['_GETBANKREPORTRESPONSE']._serialized_end=975
+  _globals['_COUNTERPARTYTOTALS']._serialized_start=978
+  _globals['_COUNTERPARTYTOTALS']._serialized_end=1189
+  _globals['_CONFIRMCLAIMREQUEST']._serialized_start=1191
+  _globals['_CONFIRMCLAIMREQUEST']._serialized_end=1263
+  _globals['_CONFIRMCLAIMRESPONSE']._serialized_start=1266
+  _globals['_CONFIRMCLAIMRESPONSE']._serialized_end=1431
+  _globals['_LISTBANKPAYMENTSREQUEST']._serialized_start=1434
+  _globals['_LISTBANKPAYMENTSREQUEST']._serialized_end=1653
+  _globals['_LISTBANKPAYMENTSRESPONSE']._serialized_start=1655
+  _globals['_LISTBANKPAYMENTSRESPONSE']._serialized_end=1757
+  _globals['_BANKPAYMENT']._serialized_start=1760
+  _globals['_BANKPAYMENT']._serialized_end=2134
+  _globals['_RECALLPAYMENTREQUEST']._serialized_start=2137
+  _globals['_RECALLPAYMENTREQUEST']._serialized_end=2279
+  _globals['_RECALLPAYMENTRESPONSE']._serialized_start=2281
+  _globals['_RECALLPAYMENTRESPONSE']._serialized_end=2349
+  _globals['_LISTBANKRECALLSREQUEST']._serialized_start=2351
+  _globals['_LISTBANKRECALLSREQUEST']._serialized_end=2441
+  _globals['_LISTBANKRECALLSRESPONSE']._serialized_start=2443
+  _globals['_LISTBANKRECALLSRESPONSE']._serialized_end=2539
+  _globals['_ACCEPTRECALLREQUEST']._serialized_start=2541
+  _globals['_ACCEPTRECALLREQUEST']._serialized_end=2625
+  _globals['_ACCEPTRECALLRESPONSE']._serialized_start=2627
+  _globals['_ACCEPTRECALLRESPONSE']._serialized_end=2694
+  _globals['_REFUSERECALLREQUEST']._serialized_start=2696
+  _globals['_REFUSERECALLREQUEST']._serialized_end=2758
+  _globals['_REFUSERECALLRESPONSE']._serialized_start=2760
+  _globals['_REFUSERECALLRESPONSE']._serialized_end=2827
+  _globals['_MEMBERBANKSERVICE']._serialized_start=2830
+  _globals['_MEMBERBANKSERVICE']._serialized_end=3671
 # @@protoc_insertion_point(module_scope)

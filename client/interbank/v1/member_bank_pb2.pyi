@@ -111,12 +111,18 @@ class OpenDebt(_message.Message):
     OTHER_BANK_FIELD_NUMBER: _builtins.int
     AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
     CLOSED_AT_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    IS_REBILLED_FIELD_NUMBER: _builtins.int
     window: _builtins.int
     """The number of the window in which the debt arose."""
     other_bank: _builtins.str
     """The name of the other bank."""
     amount_minor: _builtins.str
     """The amount of the debt, in minor units, as a decimal string."""
+    obstacle: _builtins.str
+    """Why the debt cannot be confirmed yet, such as an earlier debt between the two banks, or else empty."""
+    is_rebilled: _builtins.bool
+    """True if the debt may include amounts that were billed before, in a window that a recovery has lost."""
     @_builtins.property
     def closed_at(self) -> _timestamp_pb2.Timestamp:
         """The time at which the window was closed."""
@@ -128,10 +134,12 @@ class OpenDebt(_message.Message):
         other_bank: _builtins.str = ...,
         amount_minor: _builtins.str = ...,
         closed_at: _timestamp_pb2.Timestamp | None = ...,
+        obstacle: _builtins.str = ...,
+        is_rebilled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "closed_at", b"closed_at", "other_bank", b"other_bank", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "closed_at", b"closed_at", "is_rebilled", b"is_rebilled", "obstacle", b"obstacle", "other_bank", b"other_bank", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -234,6 +242,8 @@ class CounterpartyTotals(_message.Message):
     NET_MINOR_FIELD_NUMBER: _builtins.int
     IS_SETTLED_FIELD_NUMBER: _builtins.int
     REFERENCE_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    IS_REBILLED_FIELD_NUMBER: _builtins.int
     other_bank: _builtins.str
     """The name of the other bank."""
     out_count: _builtins.int
@@ -252,6 +262,10 @@ class CounterpartyTotals(_message.Message):
     """True if the window is closed, and that claim or debt has been settled."""
     reference: _builtins.str
     """The reference with which it was settled. It is empty until then, or if a recovery has lost it."""
+    obstacle: _builtins.str
+    """Why that claim or debt cannot be confirmed yet, or else empty."""
+    is_rebilled: _builtins.bool
+    """True if the totals may include amounts that were billed before, in a window that a recovery has lost."""
     def __init__(
         self,
         *,
@@ -263,10 +277,12 @@ class CounterpartyTotals(_message.Message):
         net_minor: _builtins.str = ...,
         is_settled: _builtins.bool = ...,
         reference: _builtins.str = ...,
+        obstacle: _builtins.str = ...,
+        is_rebilled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_settled", b"is_settled", "net_minor", b"net_minor", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor", "reference", b"reference"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_count", b"in_count", "in_minor", b"in_minor", "is_rebilled", b"is_rebilled", "is_settled", b"is_settled", "net_minor", b"net_minor", "obstacle", b"obstacle", "other_bank", b"other_bank", "out_count", b"out_count", "out_minor", b"out_minor", "reference", b"reference"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from typing import Any
 from interbank.money import format_amount
 from interbank.v1.member_bank_pb2 import CounterpartyTotals, GetBankReportResponse
 from nodes.common.local_time import format_local
+from nodes.presentation.cautions import REBILLED
 from orchestrator.admin.bank.items import Item
 from orchestrator.output.console import render_table
 from orchestrator.output.formats import pluralize
@@ -53,6 +54,8 @@ def report_to_json(report: GetBankReportResponse, bank: str, currency: str) -> d
                 **_add_up([totals]),
                 "is_settled": totals.is_settled,
                 "reference": totals.reference,
+                "obstacle": totals.obstacle,
+                "is_rebilled": totals.is_rebilled,
             }
             for totals in report.counterparties
         ],
@@ -82,6 +85,9 @@ def describe_report(report: GetBankReportResponse, bank: str, currency: str) -> 
     rows.append(row("Total", _add_up(report.counterparties), ""))
     yield from render_table(rows)
     yield ""
+    for totals in report.counterparties:
+        if totals.is_rebilled:
+            yield f"The totals with {totals.other_bank} {REBILLED}."
     within = format_amount(int(report.within_minor), currency)
     yield f"Within {bank}: {within} in {pluralize(report.within_count, 'transfer')}."
 
@@ -95,6 +101,8 @@ def _describe_settlement(totals: CounterpartyTotals, bank: str) -> str:
         return "nothing to settle"
     if totals.is_settled:
         return f"settled: {totals.reference}" if totals.reference else "settled"
+    if totals.obstacle:
+        return totals.obstacle
     if int(totals.net_minor) < 0:
         return f"{bank} must pay {totals.other_bank}"
     return f"{totals.other_bank} must pay {bank}"

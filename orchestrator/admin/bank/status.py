@@ -137,6 +137,8 @@ def _debt_to_json(debt: OpenDebt) -> dict[str, Any]:
         "other_bank": debt.other_bank,
         "amount_minor": int(debt.amount_minor),
         "closed_at": debt.closed_at.ToJsonString(),
+        "obstacle": debt.obstacle,
+        "is_rebilled": debt.is_rebilled,
     }
 
 
@@ -203,4 +205,6 @@ def _debt_rows(status: GetBankStatusResponse) -> Iterator[Sequence[str]]:
     claims = [(claim, claim.other_bank, status.bank, "your confirmation, once paid") for claim in status.claims]
     for debt, debtor, creditor, step in sorted(debts + claims, key=lambda row: row[0].window):
         amount = format_amount(int(debt.amount_minor), status.currency)
-        yield str(debt.window), format_local(debt.closed_at.ToDatetime(UTC)), debtor, creditor, amount, step
+        note = " (may include amounts that were billed before)" if debt.is_rebilled else ""
+        closed = format_local(debt.closed_at.ToDatetime(UTC))
+        yield str(debt.window), closed, debtor, creditor, amount, (debt.obstacle or step) + note

@@ -12,6 +12,7 @@ from interbank.v1 import settlement_pb2 as pb
 from interbank.v1.operator_pb2 import CreateSnapshotRequest
 from nodes.common.local_time import format_with_offset
 from nodes.core.settlement import check_positions
+from nodes.presentation.cautions import REBILLED
 from nodes.presentation.settlement import Settlement, describe_debt, describe_state
 from nodes.wire.codec import positions_from_proto
 from orchestrator.admin.client import AdminClient, connect_gateway
@@ -85,7 +86,7 @@ def describe_report(window: pb.Window) -> list[str]:
     if window.is_recovered:
         lines.append(
             "This window replaces windows that were lost with the gateway's database. It contains only the"
-            " amounts that were settled for them."
+            " amounts that were settled for them. Their other debts are part of the next window."
         )
     if window.HasField("settled_at"):
         lines.append(_describe_confirmation(window))
@@ -103,6 +104,8 @@ def describe_report(window: pb.Window) -> list[str]:
     settlements = {(settlement.debtor, settlement.creditor): settlement for settlement in window.settlements}
     for debt in window.debts:
         lines.append(describe_debt(debt, "paid" if debt in window.settled_debts else "pays"))
+        if debt in window.rebilled_debts:
+            lines.append(f"  This debt {REBILLED}.")
         if settlement := settlements.get((debt.debtor, debt.creditor)):
             lines.append(f"  {_describe_confirmation(settlement)}")
     return lines

@@ -283,7 +283,7 @@ class BankRuleChecks:
                 found.add(Reason.NOT_AUTHORIZED)
         if not self._has_own_ledger:
             found |= rules.find_existence_objections(transaction, *accounts, posted)
-        return found | rules.find_status_objections(transaction.kind, *accounts, posted)
+        return found | rules.find_status_objections(transaction, *accounts, posted)
 
     def check_yes(self, prepare: Prepare) -> None:
         """Check a yes vote. One that is repeated stands, whatever has happened since."""

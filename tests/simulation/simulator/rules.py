@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from nodes.core.ledger import AccountStatus, Entry, Hold
-from nodes.core.models import Decision, Kind, Reason, Transaction
+from nodes.core.models import BY_OPERATOR, Decision, Kind, Reason, Transaction
 from tests.simulation.simulator import checkout_rules
 from tests.simulation.simulator.checkout_rules import Records
 
@@ -137,14 +137,21 @@ def find_status(account: str, posted: Iterable[Entry]) -> AccountStatus:
     return AccountStatus.CLOSED if AccountStatus.CLOSED in changes else [AccountStatus.ACTIVE, *changes][-1]
 
 
-def find_status_objections(kind: Kind, debit: str, credit: str, posted: Sequence[Entry]) -> set[Reason]:
+def find_status_objections(
+    transaction: Transaction, debit: str, credit: str, posted: Sequence[Entry]
+) -> set[Reason]:
     """Return the reasons that the statuses of two accounts give against a transaction."""
+    kind = transaction.kind
+    ignores_freeze = kind in (Kind.FREEZE, Kind.UNFREEZE) or (kind, transaction.initiator) == (
+        Kind.REFUND,
+        BY_OPERATOR,
+    )
     if kind in WITHDRAW_PERMISSION:
         return set()
     status = find_status(debit, posted)
     reasons = {
         Reason.ACCOUNT_CLOSED: status == AccountStatus.CLOSED,
-        Reason.ACCOUNT_FROZEN: status == AccountStatus.FROZEN and kind not in (Kind.FREEZE, Kind.UNFREEZE),
+        Reason.ACCOUNT_FROZEN: status == AccountStatus.FROZEN and not ignores_freeze,
         Reason.PAYEE_CANNOT_RECEIVE: find_status(credit, posted) != AccountStatus.ACTIVE,
     }
     return {reason for reason, is_true in reasons.items() if is_true}

@@ -17,7 +17,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.balances import read_accounts
 from nodes.gateway.services.payments.lookup import find_original, parse_id
 from nodes.gateway.services.payments.operator_orders import parse_order
-from nodes.presentation.declines import explain_decline
+from nodes.presentation.declines import explain_declined_reversal
 from nodes.rpc.errors import RpcError, invalid_fields
 
 _ALTERNATIVES = {
@@ -67,4 +67,4 @@ async def explain_reversal(engine: PaymentEngine, original: Transaction, reason:
         available_minor = await read_available(engine, original)
         available = "too little" if available_minor is None else format_money(available_minor, original.currency)
         return f"{source} has {available} available; reverse a smaller amount, or try again later"
-    return explain_decline(reason, source, target)
+    return explain_declined_reversal(reason, source, target)

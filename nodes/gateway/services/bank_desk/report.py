@@ -5,7 +5,8 @@ from nodes.core.totals import Flow
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.services.payments.codec import memo_of
 from nodes.gateway.services.payments.lookup import find_window
-from nodes.gateway.services.settlement.debts import read_settlements
+from nodes.gateway.services.settlement.debts import find_obstacle, read_settlements
+from nodes.gateway.services.settlement.rebilling import find_rebilled
 from nodes.wire.codec import timestamp_to_proto
 
 
@@ -31,8 +32,10 @@ async def read_report(bank: str, number: int, state: GatewayState) -> pb.GetBank
     references = {debt.banks: "" for debt in debts}
     for debt, decision in (await read_settlements(state, debts)).items():
         references[debt.banks] = memo_of(decision.transaction)
+    unpaid, rebilled = state.windows.unpaid.get(window.number, {}), await find_rebilled(state, window)
     for other in sorted((sent.keys() | received.keys()) - {bank}):
         outgoing, incoming = sent.get(other, nothing), received.get(other, nothing)
+        pair = frozenset((bank, other))
         report.counterparties.add(
             other_bank=other,
             out_count=outgoing.count,
@@ -40,7 +43,9 @@ async def read_report(bank: str, number: int, state: GatewayState) -> pb.GetBank
             in_count=incoming.count,
             in_minor=str(incoming.gross_minor),
             net_minor=str(incoming.gross_minor - outgoing.gross_minor),
-            is_settled=frozenset((bank, other)) in references,
-            reference=references.get(frozenset((bank, other)), ""),
+            is_settled=pair in references,
+            reference=references.get(pair, ""),
+            obstacle=find_obstacle(state.windows, unpaid[pair]) if pair in unpaid else "",
+            is_rebilled=pair in rebilled,
         )
     return report

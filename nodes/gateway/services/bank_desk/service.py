@@ -17,9 +17,9 @@ from nodes.gateway.services.bank_desk.report import read_report
 from nodes.gateway.services.bank_desk.status import read_status
 from nodes.gateway.services.member_banks.registration import calling_bank
 from nodes.gateway.services.payment_recalls.answers import Answers
-from nodes.gateway.services.payment_recalls.cases import list_recalls, recall_to_proto
 from nodes.gateway.services.payment_recalls.requests import request_recall
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.recall_cases.cases import list_recalls, recall_to_proto
 from nodes.gateway.services.settlement.debts import Settler
 from nodes.rpc.context import Context, current_caller
 

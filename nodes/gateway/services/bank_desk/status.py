@@ -9,7 +9,10 @@ from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payment_recalls.reminders import add_recalls
+from nodes.gateway.services.settlement.debts import find_obstacle
 from nodes.gateway.services.settlement.positions import read_position
+from nodes.gateway.services.settlement.rebilling import find_rebilled
+from nodes.presentation.cautions import REBILLED
 from nodes.telemetry.warning_codes import WarningCode
 from nodes.wire.codec import timestamp_to_proto
 
@@ -26,7 +29,7 @@ async def read_status(engine: PaymentEngine, access: Access, bank: str) -> pb.Ge
             time_zone=str(coordinator.time_zone),
             position=read_position(coordinator, bank),
         )
-        _add_debts(status, coordinator)
+        await _add_debts(status, state)
         _add_warnings(status, coordinator)
         return status
 
@@ -35,9 +38,11 @@ async def read_status(engine: PaymentEngine, access: Access, bank: str) -> pb.Ge
     return status
 
 
-def _add_debts(status: pb.GetBankStatusResponse, coordinator: Coordinator) -> None:
-    windows = coordinator.windows
+async def _add_debts(status: pb.GetBankStatusResponse, state: GatewayState) -> None:
+    windows = state.windows
     for number, debts in sorted(windows.unpaid.items()):
+        is_listed = any(status.bank in banks for banks in debts)
+        rebilled = await find_rebilled(state, windows.closed[number]) if is_listed else set()
         for debt in debts.values():
             if debt.debtor == status.bank:
                 listed = status.debts.add(other_bank=debt.creditor)
@@ -46,6 +51,7 @@ def _add_debts(status: pb.GetBankStatusResponse, coordinator: Coordinator) -> No
             else:
                 continue
             listed.window, listed.amount_minor = number, str(debt.amount_minor)
+            listed.obstacle, listed.is_rebilled = find_obstacle(windows, debt), debt.banks in rebilled
             listed.closed_at.CopyFrom(timestamp_to_proto(windows.closed[number].closed_at_us))
 
 
@@ -69,14 +75,20 @@ def _add_warnings(status: pb.GetBankStatusResponse, coordinator: Coordinator) ->
             " are declined: pay the bank's debts once their window has closed, or ask for a higher cap",
         )
     for debt in status.debts:
-        warn(
-            WarningCode.DEBT_OPEN,
-            f"{bank} owes {debt.other_bank} {money(debt.amount_minor)} for window {debt.window}: pay the debt,"
-            f" which stays open until {debt.other_bank} or the operator confirms the payment",
-            debt.other_bank,
-        )
+        other = debt.other_bank
+        owes = f"{bank} owes {other} {money(debt.amount_minor)} for window {debt.window}"
+        if debt.obstacle:
+            warn(WarningCode.DEBT_BLOCKED, f"{owes}, which nobody can confirm yet: {debt.obstacle}", other)
+        else:
+            step = "pay what is left of" if debt.is_rebilled else "pay"
+            text = f"{owes}: {step} the debt, which stays open until {other} or the operator confirms the payment"
+            warn(WarningCode.DEBT_OPEN, text, other)
+    for debt in (*status.debts, *status.claims):
+        if debt.is_rebilled:
+            text = f"the debt between {bank} and {debt.other_bank} for window {debt.window} {REBILLED}"
+            warn(WarningCode.DEBT_REBILLED, text, debt.other_bank)
     for claim in status.claims:
-        if coordinator.windows.is_overdue(claim.window, clock.now_us()):
+        if not claim.obstacle and coordinator.windows.is_overdue(claim.window, clock.now_us()):
             warn(
                 WarningCode.CLAIM_OVERDUE,
                 f"{claim.other_bank} has owed {money(claim.amount_minor)} for window {claim.window} for more than"

@@ -19,6 +19,7 @@ from interbank.v1 import admin_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core import mandates
 from nodes.core.models import BY_OPERATOR, IdempotencyKey, Kind, Transaction
+from nodes.core.payment_recalls import ANSWER_US, WAITING
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.users.registry import retire_bank
 from nodes.gateway.access import Access
@@ -26,9 +27,11 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine, RunQuery
 from nodes.gateway.registry.live import secret_note
 from nodes.gateway.services.credentials.revocations import PAGE_SIZE, Revoker
+from nodes.gateway.services.recall_cases.cases import load_cases
 from nodes.rpc.context import Caller
 from nodes.rpc.errors import NotFound
 from nodes.storage.gateway_changes import GatewayChanges
+from nodes.storage.recall_tables import RecallFilter
 from nodes.storage.registry_change import erase_departed
 from nodes.storage.registry_tables import RegistryWrites
 
@@ -80,7 +83,23 @@ class Retirement:
             return list(self._check_coordinator(state))
 
         obstacles = await self._engine.query(begin) + await find_obligations(self._query, self._bank)
-        return obstacles + await self._check_balances()
+        return obstacles + await self._query(self._check_recalls) + await self._check_balances()
+
+    async def _check_recalls(self, state: GatewayState) -> list[Obstacle]:
+        """Find the waiting recalls by and of the bank, whose money could never return afterwards."""
+        now_us, ids, before = clock.now_us(), list[str](), None
+        wanted = RecallFilter(self._bank, waiting_since_us=now_us - ANSWER_US)
+        while len(ids) <= _LISTED_MAX:
+            if not (page := await state.store.tables.recalls.read_page(wanted, before, PAGE_SIZE)):
+                break
+            cases = await load_cases(state.store, page, now_us)
+            ids += [case.recall.id for case in cases if case.recall.state in WAITING]
+            before = page[-1].requested_at_us, page[-1].id
+        advice = (
+            "confirm or reject the accepted ones with `cluster recall`, and wait until the others are answered or"
+            " expire"
+        )
+        return _list_obstacle("recalls", "waiting recalls", ids, advice)
 
     def _check_coordinator(self, state: GatewayState) -> Iterator[Obstacle]:
         coordinator, bank = state.coordinator, self._bank
@@ -162,7 +181,7 @@ class Retirement:
         assert settings is not None
         if self._bank in settings.retired:
             return []
-        if obstacles := list(self._check_coordinator(state)):
+        if obstacles := [*self._check_coordinator(state), *await self._check_recalls(state)]:
             return obstacles
         change = replace(retire_bank(settings, self._bank), actor=actor, reason=reason)
         await erase_departed(state.store, change.retired, clock.now_us())

@@ -1,6 +1,6 @@
 """Payment recalls between banks (`nodes.core.payment_recalls`).
 
-`cases` reads them, `requests` creates them, `answers` has the answers of the payee's bank and of the operator,
+`requests` creates them, `answers` has the answers of the payee's bank and of the operator,
 `reminders` tells a bank what waits for it, and `service` serves the operator. The banks' calls arrive
-through `nodes.gateway.services.bank_desk`.
+through `nodes.gateway.services.bank_desk`, and `nodes.gateway.services.recall_cases` reads them.
 """

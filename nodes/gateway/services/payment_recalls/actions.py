@@ -9,10 +9,10 @@ from nodes.core.payment_recalls import RecallState
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_reason
-from nodes.gateway.services.payment_recalls.answers import check_confirmable
-from nodes.gateway.services.payment_recalls.cases import ALL_BANKS, Case, find_case
+from nodes.gateway.services.payment_recalls.answers import check_confirmable, require_no_lost_return
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope
 from nodes.gateway.services.proposals.premises import Premises
+from nodes.gateway.services.recall_cases.cases import ALL_BANKS, Case, find_case
 from nodes.gateway.services.users.actions import describe_names
 from nodes.presentation.payment_recalls import name_reason
 from nodes.rpc.errors import InvalidArgument, NotFound
@@ -43,6 +43,7 @@ async def _read_premises(request: pb.ConfirmPaymentRecallRequest, engine: Paymen
 async def _describe(request: pb.ConfirmPaymentRecallRequest, scope: Scope) -> Description:
     reason, case = parse_reason(request.reason), await _find(request, scope.engine)
     check_confirmable(case, request.amount_minor)
+    await scope.engine.read(partial(require_no_lost_return, case.recall))
     recall, money = case.recall, partial(format_money, currency=case.recall.currency)
     source, target = f"{recall.payee}@{recall.payee_bank}", f"{recall.payer}@{recall.payer_bank}"
     details = [

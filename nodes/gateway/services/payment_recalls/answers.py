@@ -22,9 +22,16 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.cash.floats import find_committed
-from nodes.gateway.services.payment_recalls.cases import ALL_BANKS, Case, find_case, payment_key, require_writable
 from nodes.gateway.services.payments.lookup import find_earlier
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.recall_cases.cases import (
+    ALL_BANKS,
+    Case,
+    find_case,
+    load_unstored,
+    payment_key,
+    require_writable,
+)
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, PermissionDenied, Unavailable
 from nodes.storage.gateway_tables import save_rows
@@ -61,6 +68,8 @@ class Answers:
 
         def answer(case: Case, sequence: int) -> PaymentRecall:
             if _repeats_acceptance(case, amount_minor):
+                if case.recall.lacks_acceptance:
+                    return replace(case.recall, answered_at_us=clock.now_us(), accepted_minor=amount_minor or 0)
                 return case.recall
             if not _may_answer(case):
                 raise _obstacle(case)
@@ -166,6 +175,8 @@ class Answers:
             if await find_earlier(state, (case.next_payment_id, BY_OPERATOR)):  # Its caller has gone.
                 raise Unavailable("the reversal of this recall is in flight", retry_after_s=RETRY_AFTER_S)
             changed = answer(case, state.last_sequence)
+            if changed.state is RecallState.ACCEPTED:
+                await require_no_lost_return(case.recall, state)
             if changed == case.recall:
                 return case
             self._audit.record(caller, action, recall=recall_id, payment=changed.transaction_id, **logged)
@@ -191,6 +202,17 @@ class Answers:
             return decided
 
         return await self._engine.query(store_outcome)
+
+
+async def require_no_lost_return(recall: PaymentRecall, state: ReadState) -> None:
+    """Raise `FailedPrecondition` if accepting a recall may repeat one that a recovery has lost."""
+    for lost in await load_unstored(state.store, recall, clock.now_us()):
+        if lost.recall.state is RecallState.RETURNED:
+            raise FailedPrecondition(
+                f"{format_money(lost.amount_minor, recall.currency)} of this payment has already returned for"
+                " another recall, which a recovery has lost: refuse or reject this one. If"
+                f" {recall.payer_bank} then repeats its recall, it finds that money"
+            )
 
 
 def check_confirmable(case: Case, amount_minor: int) -> None:

@@ -4,7 +4,7 @@ from interbank.money import format_amount
 from interbank.v1 import payment_recall_pb2 as pb
 from interbank.v1.member_bank_pb2 import GetBankStatusResponse
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payment_recalls.cases import list_recalls
+from nodes.gateway.services.recall_cases.cases import list_recalls
 from nodes.presentation.payment_recalls import name_reason
 from nodes.telemetry.warning_codes import WarningCode
 

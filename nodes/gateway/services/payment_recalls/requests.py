@@ -1,5 +1,8 @@
 """The request with which the payer's bank recalls a payment. It moves no money, and reserves none."""
 
+from msgspec.structs import replace
+
+from interbank.money import format_money
 from interbank.names import TRANSACTION_ID_RULE, parse_transaction_id
 from interbank.sanitize import validate_memo
 from interbank.v1.member_bank_pb2 import RecallPaymentRequest
@@ -13,14 +16,13 @@ from nodes.core.payment_recalls import (
     WAITING,
     PaymentRecall,
     RecallReason,
-    recall_id_of,
     recallable_until_us,
 )
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_field
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.payment_recalls.cases import Case, load_cases, require_writable
+from nodes.gateway.services.recall_cases.cases import Case, load_cases, load_unstored, require_writable
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, invalid_fields
 from nodes.storage.gateway_tables import save_rows
@@ -51,7 +53,8 @@ async def request_recall(
             return repeated
         await _check_recallable(state, paid, len(earlier), now_us)
         await _make_room(store, bank, now_us)
-        recall = _new_recall(paid, request, len(earlier), now_us)
+        draft = _new_recall(paid, request, now_us)
+        recall = replace(draft, id=(await load_unstored(store, draft, now_us))[0].recall.id)
         audit.record(caller, "recall_payment", recall=recall.id, payment=recall.transaction_id, note=recall.note)
         # The earlier recalls are stored as ended, so that nothing that happens from now on can change them.
         await store.commit(save_rows({PAYMENT_RECALL: [*(case.recall for case in earlier), recall]}))
@@ -82,10 +85,17 @@ def _find_repeated(earlier: list[Case], request: RecallPaymentRequest) -> Case |
     for case in earlier:
         recall = case.recall
         has_same_key = bool(request.idempotency_key) and request.idempotency_key == recall.request_key
-        if not (has_same_key or recall.state in WAITING):
+        if not (has_same_key or recall.state in WAITING or (recall.lacks_acceptance and case.refundable_minor)):
             continue
         if (recall.reason, recall.note) == (RecallReason(request.reason), request.note):
             return case
+        if recall.lacks_acceptance and not has_same_key:
+            amount = format_money(case.amount_minor, recall.currency)
+            raise FailedPrecondition(
+                f"the recall {recall.id} has already returned {amount} of this payment, and a recovery has lost"
+                f" its acceptance: to recall more, first ask {recall.payee_bank} to accept it again, which moves"
+                " no money"
+            )
         obstacle = "has the same idempotency key" if has_same_key else "is still waiting"
         raise FailedPrecondition(f"the recall {recall.id} of this payment {obstacle}, with another reason or note")
     return None
@@ -118,10 +128,10 @@ async def _make_room(store: GatewayStore, bank: str, now_us: int) -> None:
     await store.commit(save_rows({PAYMENT_RECALL: ended}))
 
 
-def _new_recall(paid: Decision, request: RecallPaymentRequest, earlier_count: int, now_us: int) -> PaymentRecall:
+def _new_recall(paid: Decision, request: RecallPaymentRequest, now_us: int) -> PaymentRecall:
     payment = paid.transaction
     return PaymentRecall(
-        id=recall_id_of(request.transaction_id, earlier_count),
+        id="",
         transaction_id=request.transaction_id,
         payer=payment.payer,
         payer_bank=payment.payer_bank,

@@ -7,9 +7,9 @@ from nodes.gateway.fields import parse_actor, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payment_recalls import actions
 from nodes.gateway.services.payment_recalls.answers import Answers
-from nodes.gateway.services.payment_recalls.cases import ALL_BANKS, list_recalls, recall_to_proto
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import runs
+from nodes.gateway.services.recall_cases.cases import ALL_BANKS, list_recalls, recall_to_proto
 from nodes.rpc.context import Context, current_caller
 
 

@@ -58,7 +58,8 @@ def warn_of_overdue_debts(windows: Windows) -> Iterator[NodeWarning]:
         return
     now_us, oldest = clock.now_us(), dict[str, int]()
     for debt in windows.open_debts():
-        if windows.is_overdue(debt.window, now_us):
+        # A bank is not late with a debt that nobody can confirm yet.
+        if windows.is_overdue(debt.window, now_us) and windows.due_window(debt) == debt.window:
             oldest.setdefault(debt.debtor, debt.window)
     for bank, number in sorted(oldest.items()):
         text = (

@@ -25,6 +25,7 @@ from nodes.gateway.services.settlement.codec import (
 )
 from nodes.gateway.services.settlement.debts import Settler, read_settlements, with_settlement
 from nodes.gateway.services.settlement.positions import read_positions
+from nodes.gateway.services.settlement.rebilling import find_rebilled
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Unavailable
 
@@ -158,6 +159,8 @@ async def _report(state: GatewayState, number: int) -> pb.Window:
             setattr(position, f"{side}_minor", str(each[side]))
     settled = state.windows.settled_debts(window)
     message.debts.extend(map(debt_to_proto, window.debts()))
+    rebilled = await find_rebilled(state, window)
+    message.rebilled_debts.extend(debt_to_proto(debt) for debt in window.debts() if debt.banks in rebilled)
     message.settled_debts.extend(map(debt_to_proto, settled))
     for debt, decision in (await read_settlements(state, settled)).items():
         message.settlements.append(settlement_to_proto(debt, decision))

@@ -1,12 +1,15 @@
 """A rebuilt node has every kind of transaction, and settles no debt twice."""
 
+import time
 from uuid import UUID
 
 import pytest
+from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.core.follow_ons import capture_of
-from nodes.core.models import Kind
+from nodes.core.models import Kind, Transaction
+from nodes.gateway.services.settlement.rebilling import find_rebilled
 from tests.support.every_kind import (
     assert_behaves_like,
     authorization,
@@ -141,3 +144,26 @@ def test_an_original_is_rebuilt_before_its_follow_on_whatever_the_clocks_say(tmp
     decisions = run_without_loop(cluster.gateway.store.read_decisions(0, 9))
     cluster.stop()
     assert [each.transaction.kind for each in decisions] == [Kind.AUTHORIZATION, Kind.CAPTURE]
+
+
+def test_the_unconfirmed_debts_of_a_lost_window_are_listed_and_marked_in_the_next_one(tmp_path):
+    def pay_around(*amounts_minor):
+        for amount_minor, payer, payee in zip(amounts_minor, BANKS, (*BANKS[1:], BANKS[0]), strict=True):
+            transaction = Transaction(new_id(), "alice", payer, "bob", payee, amount_minor, "INR", "")
+            assert cluster.submit(transaction).decision.is_committed
+
+    cluster = InProcessCluster(tmp_path)
+    pay_around(10, 20, 30)
+    confirmed, *others = close(cluster).debts()
+    cluster.submit(confirmed.settlement(new_id(), "eve", "RTGS"))
+    pay_around(1, 2, 3)
+    cluster.stop()
+    cluster.paths["gateway"].unlink()
+    assert rebuild_gateway(cluster.paths).billed_debts == [replace(debt, window=2) for debt in others]
+
+    cluster = InProcessCluster(tmp_path)
+    cluster.now_us = time.time_ns() // 1000
+    assert run_without_loop(find_rebilled(cluster.gateway, close(cluster))) == {debt.banks for debt in others}
+    pay_around(1, 2, 3)
+    assert not run_without_loop(find_rebilled(cluster.gateway, close(cluster)))
+    cluster.stop()

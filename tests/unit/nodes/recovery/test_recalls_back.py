@@ -9,7 +9,7 @@ from nodes.core.follow_ons import refund_of
 from nodes.core.models import BY_OPERATOR
 from nodes.core.payment_recalls import PaymentRecall, RecallReason, recall_id_of
 from nodes.core.payment_recalls import RecallState as State
-from nodes.gateway.services.payment_recalls.cases import load_cases, payment_key
+from nodes.gateway.services.recall_cases.cases import load_cases, payment_key
 from nodes.storage.gateway_tables import save_rows
 from nodes.storage.recall_tables import PAYMENT_RECALL
 from tests.support.recovery import open_store

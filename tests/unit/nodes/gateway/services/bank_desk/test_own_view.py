@@ -14,7 +14,9 @@ from nodes.common.clock import clock
 from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.history.step_back import take_settings_back
 from nodes.core.users.registry import Bank, RegistryChange
-from nodes.rpc.errors import InvalidArgument, NotFound
+from nodes.core.users.webhooks import Truncation
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
+from nodes.storage.gateway_tables import save_truncations
 from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.scheme import scheme as scheme
 
@@ -54,6 +56,35 @@ async def test_the_status_shows_gross_debts_and_claims_until_they_are_settled(sc
     await scheme.settle(1)
     status = await scheme.call("HDFC", pb.GetBankStatusRequest())
     assert (status.position.net_minor, [*status.debts, *status.claims], codes(status)) == ("4", [], [])
+
+
+async def test_a_bank_is_not_told_to_pay_a_debt_that_nobody_can_confirm(scheme):
+    await scheme.pay("bob@SBI", "bob@HDFC", 70)
+    await scheme.close(1)
+    await scheme.pay("bob@HDFC", "bob@SBI", 5)
+    await scheme.close(2)
+    with pytest.raises(FailedPrecondition) as refusal:
+        await scheme.call("SBI", pb.ConfirmClaimRequest(window=2, debtor="HDFC", reference="wire"))
+    status = await scheme.call("HDFC", pb.GetBankStatusRequest())
+    assert (codes(status), status.debts[0].obstacle) == ([("debt_blocked", "SBI")], refusal.value.message)
+    assert refusal.value.message in await scheme.run("HDFC", "report", "2")
+    await scheme.settle(1)
+    assert codes(await scheme.call("HDFC", pb.GetBankStatusRequest())) == [("debt_open", "SBI")]
+
+
+async def test_both_banks_see_that_the_first_debt_after_a_loss_may_have_been_billed_before(scheme):
+    await scheme.pay("bob@SBI", "bob@HDFC", 1)
+    await scheme.close(1)
+    lost = save_truncations([Truncation(1, 1, clock.now_us(), 0, True)])
+    await scheme.gateway.engine.query(lambda state: state.store.commit(lost))
+    for number in 2, 3:
+        await scheme.pay("bob@SBI", "bob@HDFC", 70)
+        await scheme.close(number)
+    debtor, creditor = [await scheme.call(bank, pb.GetBankStatusRequest()) for bank in ("SBI", "HDFC")]
+    for debts in debtor.debts, creditor.claims:
+        assert [debt.is_rebilled for debt in debts] == [False, True, False]
+    assert (codes(debtor)[-1], codes(creditor)) == (("debt_rebilled", "HDFC"), [("debt_rebilled", "SBI")])
+    assert (await scheme.call("SBI", pb.GetBankReportRequest(window=2))).counterparties[0].is_rebilled
 
 
 async def test_a_claim_needs_attention_after_a_week(scheme, monkeypatch):

@@ -6,6 +6,7 @@ import io
 import json
 from contextlib import nullcontext
 from datetime import UTC, datetime
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -14,9 +15,10 @@ from click.testing import CliRunner
 from interbank.names import format_transaction_id, parse_transaction_id
 from interbank.v1 import member_bank_pb2 as pb
 from interbank.v1 import payment_recall_pb2
+from interbank.v1.admin_pb2 import RetireBankRequest
 from nodes.common.clock import clock
 from nodes.core.follow_ons import refund_of
-from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Transaction
+from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
 from nodes.core.payment_recalls import ANSWER_US, PER_PAYMENT_MAX, RecallReason, recall_id_of, recallable_until_us
 from nodes.core.payment_recalls import RecallState as State
 from nodes.core.users.registry import Bank
@@ -287,6 +289,76 @@ async def test_a_recall_that_a_recovery_has_lost_finds_its_rescued_reversal(own)
     assert (again.state, (await own.accept(again, 30)).state, own.kept()) == (State.RETURNED, State.RETURNED, 70)
 
 
+async def lose_recalls(scheme, *kept):
+    lose = GatewayChanges(rows=[RowChange(PAYMENT_RECALL, list(kept), is_cleared=True)])
+    await scheme.gateway.engine.query(lambda state: state.store.commit(lose))
+
+
+@pytest.mark.parametrize("repeats_first", [False, True])
+async def test_a_lost_recall_that_followed_a_refused_one_returns_its_money_once(own, repeats_first):
+    await own.refuse(await own.recall(paid := await own.pay()))
+    await own.accept(await own.recall(paid), 45)
+    await lose_recalls(own)
+    if repeats_first:
+        with pytest.raises(FailedPrecondition):
+            await own.refuse(await own.recall(paid))
+    again = await own.recall(paid)
+    with pytest.raises(FailedPrecondition):
+        await own.recall(paid, note="the rest")
+    assert ((await own.accept(again, 45)).state, own.kept()) == (State.RETURNED, 55)
+    assert ((await own.accept(await own.recall(paid), 45)).state, own.kept()) == (State.RETURNED, 10)
+
+
+async def test_each_of_several_lost_returns_is_found_again(own):
+    await own.refuse(await own.recall(paid := await own.pay()))
+    for _ in range(2):
+        for amount_minor in 20, 10:
+            await own.accept(await own.recall(paid), amount_minor)
+        assert own.kept() == 70
+        await lose_recalls(own)
+
+
+@pytest.mark.parametrize("was_accepted", [False, True])
+async def test_a_waiting_recall_cannot_repeat_a_later_one_that_is_lost(scheme, was_accepted):
+    first = await scheme.recall(paid := await scheme.pay())
+    first = await scheme.accept(first, 45) if was_accepted else first
+    stored = await scheme.gateway.store.tables.recalls.load(first.id)
+    await (scheme.operate("Reject", first) if was_accepted else scheme.refuse(first))
+    await scheme.confirm(await scheme.accept(await scheme.recall(paid), 45))
+    await lose_recalls(scheme, stored)
+    with pytest.raises(FailedPrecondition):
+        await (scheme.confirm(first) if was_accepted else scheme.accept(first, 45))
+    await (scheme.operate("Reject", first) if was_accepted else scheme.refuse(first))
+    assert ((await scheme.recall(paid)).state, scheme.kept()) == (State.RETURNED, 55)
+
+
+@pytest.mark.parametrize("bank", ["HDFC", "ICICI"])
+async def test_a_waiting_recall_keeps_both_of_its_banks_from_being_retired(scheme, bank):
+    async def is_obstacle(name):
+        request = RetireBankRequest(bank=name, actor="eve", reason="why", dry_run=True, leave_balances=True)
+        return "recalls" in [it.code for it in (await scheme.gateway.call("RetireBank", request)).obstacles]
+
+    for connection in scheme.banks.values():
+        connection.flush = AsyncMock()
+    recall = await scheme.recall()
+    assert (await is_obstacle(bank), await is_obstacle("SBI")) == (True, False)
+    accepted = await scheme.accept(recall)
+    scheme.wait(ANSWER_US)
+    assert await is_obstacle(bank)
+    await scheme.confirm(accepted)
+    assert not await is_obstacle(bank)
+
+
+async def test_an_operator_takes_money_back_from_a_frozen_payee_who_cannot_refund_it_himself(scheme):
+    accepted = await scheme.accept(await scheme.recall(paid := await scheme.pay()), 60)
+    accounts = "bob", "HDFC", THE_BANK, "HDFC"
+    await scheme.submit(Transaction(uuid4().bytes, *accounts, 0, "INR", "fraud", Kind.FREEZE, None, BY_OPERATOR))
+    assert ((await scheme.confirm(accepted)).state, scheme.kept()) == (State.RETURNED, 40)
+    refund = refund_of(paid, uuid4().bytes, 1)
+    answer = await scheme.gateway.engine.pay(refund, Consent("", b"", clock.now_us()))
+    assert answer.decision.reason is Reason.ACCOUNT_FROZEN
+
+
 @pytest.mark.parametrize("verbs", [("Confirm", "Reject"), ("Reject", "Confirm")])
 async def test_of_a_confirmation_and_a_rejection_only_the_first_takes_effect(scheme, verbs):
     accepted = await scheme.accept(await scheme.recall())
@@ -417,7 +489,7 @@ async def test_a_payment_is_recalled_a_limited_number_of_times_and_all_are_liste
     refused = [(await scheme.refuse(await scheme.recall(paid))).id for _ in range(PER_PAYMENT_MAX)]
     with pytest.raises(FailedPrecondition):
         await scheme.recall(paid)
-    monkeypatch.setattr("nodes.gateway.services.payment_recalls.cases._PAGE_SIZE", 3)
+    monkeypatch.setattr("nodes.gateway.services.recall_cases.cases._PAGE_SIZE", 3)
     listed = json.loads(await scheme.run("HDFC", "ls", "-o", "json"))["recalls"]
     assert [recall["id"] for recall in listed] == refused[::-1]
 

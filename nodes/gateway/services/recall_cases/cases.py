@@ -5,19 +5,30 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from interbank.names import TRANSACTION_ID_RULE, format_transaction_id, parse_transaction_id
 from interbank.payment_files import file_payment_id
 from interbank.v1 import payment_recall_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.models import Decision, IdempotencyKey, Kind, Reason
-from nodes.core.payment_recalls import ANSWER_US, WAITING, PaymentRecall, RecallState, conclude, is_recall_id
+from nodes.core.payment_recalls import (
+    ANSWER_US,
+    PER_PAYMENT_MAX,
+    WAITING,
+    PaymentRecall,
+    RecallState,
+    conclude,
+    is_recall_id,
+    recall_id_of,
+)
 from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.payments.lookup import not_found
-from nodes.presentation.declines import explain_decline
+from nodes.presentation.declines import explain_declined_reversal
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable
 from nodes.storage.interface import GatewayStore
 from nodes.storage.recall_tables import RecallFilter
@@ -83,6 +94,18 @@ async def load_cases(store: GatewayStore, recalls: Sequence[PaymentRecall], now_
         present = conclude(recall, reversal, refundable_minor, now_us)
         cases.append(Case(present, refundable_minor, reversal, attempts.next_id()))
     return cases
+
+
+async def load_unstored(store: GatewayStore, like: PaymentRecall, now_us: int) -> list[Case]:
+    """Return the case that a copy of ``like`` would be under each unused ID of its payment's recalls.
+
+    If one is returned, a recovery has lost its recall, and has rescued its reversal. Those come first.
+    """
+    wanted = RecallFilter(transaction_id=like.transaction_id)
+    stored = {recall.id for recall in await store.tables.recalls.read_page(wanted, None, PER_PAYMENT_MAX)}
+    ids = (recall_id_of(like.transaction_id, number) for number in range(PER_PAYMENT_MAX))
+    cases = await load_cases(store, [replace(like, id=it) for it in ids if it not in stored], now_us)
+    return sorted(cases, key=lambda case: case.recall.state is not RecallState.RETURNED)
 
 
 def _find_reversal(recall: PaymentRecall, attempts: Series) -> Decision | None:
@@ -175,7 +198,9 @@ def recall_to_proto(case: Case, bank: str) -> pb.PaymentRecall:
         message.reversal_transaction_id = format_transaction_id(*reversal.transaction.key)
     elif reversal and recall.state in WAITING and bank != recall.payer_bank:  # It tells of the payee's account.
         if bank == ALL_BANKS or reversal.reason in _REASONS_FOR_PAYEES_BANK:
-            message.decline = explain_decline(reversal.reason, message.payee_account, message.payer_account)
+            message.decline = explain_declined_reversal(
+                reversal.reason, message.payee_account, message.payer_account
+            )
         else:
             message.decline = "one of the two banks did not agree to it, for a reason that the operator can see"
     return message
