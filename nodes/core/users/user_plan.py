@@ -55,6 +55,21 @@ def plan_additions(user: User | None, entry: DeclaredUser, actor: str) -> User:
     return replace(user, accounts=(*user.accounts, *added))
 
 
+def is_funded(user: User | None, added: User) -> bool:
+    """Return whether ``added``, the result of `plan_additions`, has a new account with an opening balance."""
+    return any(
+        account.opening_minor and not (user and user.account_at(account.bank)) for account in added.accounts
+    )
+
+
+def is_dropped(user: User, entry: DeclaredUser | None, added: User) -> bool:
+    """Return whether the file has lost one of its users, or has moved her opening balance to another bank."""
+    if entry is None:
+        return user.declared is not None and not user.is_removed
+    omitted = [account for account in user.accounts if account.bank not in entry.accounts]
+    return is_funded(user, added) and any(account.opening_minor for account in omitted)
+
+
 def plan_overwrite(user: User, entry: DeclaredUser, pending: Collection[str], actor: str, currency: str) -> User:
     """Return ``user`` with every field that ``entry`` declares.
 

@@ -172,6 +172,12 @@ def _describe_unapplied(config: ClusterConfig, users: UsersPlan) -> str:
     if not users.unapplied:
         return ""
     names = summarize_names(users.unapplied)
+    if users.may_repeat_money:
+        return (
+            f"Nobody was added, because {config.users.name} drops a user or an account, and adds one with money"
+            f" ({names}). If that only corrects a name, the money would exist twice: check the opening balances,"
+            " and run `cluster apply`."
+        )
     return f"{config.users.name} differs from the gateway for {names}: run `cluster apply`."
 
 

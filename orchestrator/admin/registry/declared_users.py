@@ -39,6 +39,8 @@ class UsersPlan(NamedTuple):
     changes: Sequence[pb.AppliedChange] = ()
     unapplied: Sequence[str] = ()
     """The names of the users whose edits adding alone does not apply."""
+    may_repeat_money: bool = False
+    """Whether nobody is added, because a new opening balance may be that of a user whose name was corrected."""
 
 
 def has_users_file(config: ClusterConfig) -> bool:
@@ -97,6 +99,8 @@ def _read_file(config: ClusterConfig) -> tuple[str, str]:
 def _plan(config: ClusterConfig, gateway: AdminClient, request: pb.ApplyUsersRequest, text: str) -> UsersPlan:
     users = sorted(parse_declared(config, text), key=attrgetter("name"))
     response = _send_pages(gateway, request, users)
+    if response.funded and response.dropped:
+        return UsersPlan(unapplied=sorted({*response.dropped, *response.funded}), may_repeat_money=True)
     if demo_passwords.are_forbidden(config):
         written = {change.name for change in response.changes if change.admits_declared_password}
         found = find_demo_passwords(config, users=[user for user in users if user.name in written])
@@ -127,6 +131,8 @@ def _send_pages(
         response = gateway.call(request, deadlines.slow_call_s)
         result.changes.extend(response.changes)
         result.unapplied.extend(response.unapplied)
+        result.funded.extend(response.funded)
+        result.dropped.extend(response.dropped)
         request.after = response.next_after
         if not request.after:
             return result

@@ -38,9 +38,8 @@ async def plan_page(
     for name in sorted({*known, *entries}):
         old, entry = known.get(name), entries.get(name)
         new = added = user_plan.plan_additions(old, entry, actor) if entry else known[name]
-        if old and request.mode == pb.APPLY_MODE_ADD:
-            if user_plan.is_unapplied(added, entry, currency):
-                plan.response.unapplied.append(name)
+        if request.mode == pb.APPLY_MODE_ADD:
+            _note_edits(plan.response, old, entry, added, currency)
         elif entry is None:
             new = remove(added)
         elif old:
@@ -63,6 +62,17 @@ async def plan_page(
                 change.warnings.extend(user_plan.list_reversals(old, new, await reader.password_digests(name)))
     await _require_allowed(reader, request, plan)
     return plan
+
+
+def _note_edits(
+    response: pb.ApplyUsersResponse, old: User | None, entry: DeclaredUser | None, added: User, currency: str
+) -> None:
+    if user_plan.is_funded(old, added):
+        response.funded.append(added.name)
+    if old and user_plan.is_dropped(old, entry, added):
+        response.dropped.append(added.name)
+    if old and user_plan.is_unapplied(added, entry, currency):
+        response.unapplied.append(added.name)
 
 
 async def _require_allowed(reader: RegistryReader, request: pb.ApplyUsersRequest, plan: PagePlan) -> None:

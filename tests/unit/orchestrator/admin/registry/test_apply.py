@@ -106,6 +106,36 @@ async def test_the_previous_file_undoes_an_apply_that_was_interrupted(apply, adm
     assert await apply(NAMES[::-1]) == {"user00": "enabled"}
 
 
+@pytest.fixture
+def without_banks(monkeypatch):
+    monkeypatch.setattr(module, "review_opening_balances", lambda *_: ([], False))
+
+
+@pytest.mark.usefixtures("without_banks")
+@pytest.mark.parametrize("fields", [{}, {"disabled": True}])
+async def test_a_start_adds_nobody_if_a_name_with_money_may_only_have_been_corrected(apply, administered, fields):
+    funded = {"accounts": {"HDFC": "300"}}
+    await apply([], fields=funded)
+    assert await apply(["ana"], fields=funded | fields, confirm=None) == {"ana": "created"}
+    for _ in range(2):
+        assert await apply(["anna", "zoe"], fields=funded, confirm=None) == {}
+        assert "ana, anna, zoe" in apply.result.unapplied
+    assert not await administered.store.registry.load_users(["anna", "zoe"])
+    assert await apply(["bea"], fields={"accounts": {"HDFC": "0"}}, confirm=None) == {"bea": "created"}
+    assert "anna" in await apply(["anna"], fields=funded)
+    assert await apply(["anna", "zoe"], fields=funded, confirm=None) == {"zoe": "created"}
+
+
+@pytest.mark.usefixtures("without_banks")
+async def test_a_start_does_not_open_a_balance_again_that_has_moved_to_another_bank(apply, tmp_path):
+    (tmp_path / "cluster.yaml").write_text(
+        "banks: {HDFC: {address: localhost:1001}, SBI: {address: localhost:1002}}"
+    )
+    await apply(["anna"], fields={"accounts": {"HDFC": "300"}})
+    assert await apply(["anna"], fields={"accounts": {"SBI": "300"}}, confirm=None) == {}
+    assert "anna" in await apply(["anna"], fields={"accounts": {"HDFC": "300", "SBI": "300"}}, confirm=None)
+
+
 async def test_a_file_that_everybody_can_change_is_refused(apply, administered):
     with pytest.raises(CommandError, match="is writable by all users"):
         await apply(["mallory"], mode=0o606)
@@ -286,6 +316,7 @@ async def test_an_entry_without_a_password_does_not_inherit_a_removed_user(apply
 
 
 async def test_the_plan_shows_the_role_and_the_money_of_a_new_user(apply):
+    await apply([])
     await apply(["a"], fields={"role": "operator", "accounts": {"HDFC": 900}}, confirm=None, dry_run=True)
     [shown] = describe_changes(apply.result.changes)
     assert ("operator" in shown, "900.00" in shown) == (True, True)
