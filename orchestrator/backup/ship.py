@@ -123,7 +123,7 @@ def ship(
         shipment.open(init=init)
         members = [member.name for member in config.members_of(GATEWAY)]
         # The snapshots are made later, so they reach as far.
-        end = shipment.admit([logs / name for name in members], take_over=take_over)
+        end = shipment.admit(logs, members, take_over=take_over)
         with suppress(OSError):  # The shipment reports a log whose disk fails.
             copy_settings_to_logs(config)
         try:
@@ -276,14 +276,16 @@ class _Shipment:
         self.update(setting=self._setting)
         self._serial = self._snapshots[-1].serial if self._snapshots else 0
 
-    def admit(self, logs: list[Path], *, take_over: bool) -> Mark | None:
-        """Raise `CommandError` unless ``logs`` may be shipped on top of the snapshots, and return their end."""
+    def admit(self, root: Path, members: list[str], *, take_over: bool) -> Mark | None:
+        """Raise `CommandError` unless the logs may be shipped on top of the snapshots, and return their end."""
+        logs = [root / name for name in members]
         key = read_hmac_key(self._folder, self._folder.commit_log_key) or b""
         end = _read_log_end(logs, key)
         found, digest = self._compare(end.serial if end else 0, take_over=take_over)
         if digest is None and self.record.is_behind:
             raise GoneBackInTime
         for mark in found.values() if digest is None else ():
+            _require_logs(root, members)
             marks.require_continued(logs, key, mark, was_sent=self._was_sent(mark))
         # A log that is being written again must not hide how far the history had reached.
         self._mark = own = found.get(self._host)
