@@ -154,6 +154,7 @@ def test_a_new_leader_hands_out_the_file_after_the_next_shipment(tmp_path, other
         start(cluster, other_disk / "repository")
         sell(cluster, 1, "3")
         cluster.run("ship")
+        cluster.run("payout", "confirm-account", "--bank=HDFC", "--no-statements")
         with sealed_without_shipment(cluster, 1) as run_id:
             assert is_held_back(cluster, run_id)
             cluster.run("restart", leader := cluster.leader("gateway"))

@@ -344,11 +344,9 @@ class Incidents(History):
             meanwhile()
             cluster.start_run(run.id)
         except FailedPrecondition as refusal:
-            if model.find_unanswered_recalls():
-                self._note("run stopped by a recall", refusal)
-            else:
-                is_stale = model.find_unseen_recalls(self._today)
-                self._note("run stopped by stale statements" if is_stale else "run stopped", refusal)
+            self._note("run stopped by a recall" if model.find_unanswered_recalls() else "run stopped", refusal)
+            if not cluster.call("GetPayoutEvidence", bank=BANK).statements.is_current:
+                self._note("run stopped by stale statements")
             return False
         assert not model.find_unanswered_recalls(), f"a run ignores {model.find_unanswered_recalls()}"
         assert not (unseen := model.find_unseen_recalls(self._today)), f"a run on stale statements pays {unseen}"
