@@ -9,6 +9,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from nodes.core.closed_loop.bank_transfers import BankTransfer
 from nodes.core.closed_loop.payout_resolutions import with_resolution
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, new_payout_id, state_of
 
@@ -16,6 +17,13 @@ from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState
 def take_back_row_id(reversal_id: str) -> str:
     """Return the idempotency key with which a recall is withdrawn from an open account. It must never change."""
     return f"recall {reversal_id}"
+
+
+def may_concern(debit: BankTransfer, credit: BankTransfer) -> bool:
+    """Return whether a debit may take back a credit. Fees can change the amount, so a reference comes first."""
+    if debit.iban != credit.iban or debit.booking_date < credit.booking_date:
+        return False
+    return debit.reference == credit.reference if debit.reference else debit.amount_minor == credit.amount_minor
 
 
 def can_take_back(payout: Payout) -> bool:

@@ -51,6 +51,7 @@ from nodes.core.closed_loop.equal_credits import (
     find_unconfirmed_through,
 )
 from nodes.core.closed_loop.real_account import Correction, RealAccount, add_days
+from nodes.core.closed_loop.recalls import may_concern
 from nodes.core.closed_loop.skipped_days import SkippedDays, find_skipped_days, find_uncovered_weekdays
 from nodes.core.closed_loop.statement_parts import Part, Statement
 from nodes.core.closed_loop.statement_refusals import (
@@ -241,18 +242,11 @@ class _Books:
         """Leave to staff the new credits for which the balances do not vouch. Call this after the last part."""
         records = [record for day in self.days.values() for record in day.values()]
         doubted_ids = set(find_doubted(self.news, records, self.present, missing))
-        answered = defaultdict[int, list[BankTransfer]](list)
-        for record in records:
-            if record.may_be_recall and record.is_dismissed:
-                answered[record.amount_minor].append(record)
+        answered = [record for record in records if record.may_be_recall and record.is_dismissed]
         for credit in (self.current(credit) for news in self.news for credit in news.credits):
             is_duplicate = credit.is_possible_duplicate or credit.id in doubted_ids
             # Staff could take nothing back for a credit that had not been imported yet.
-            may_be_recalled = any(
-                debit.reference in ("", credit.reference) and debit.booking_date >= credit.booking_date
-                for debit in answered[credit.amount_minor]
-            )
-            is_listed = bool(self.faults) or may_be_recalled
+            is_listed = bool(self.faults) or any(may_concern(debit, credit) for debit in answered)
             self._save([replace(credit, is_possible_duplicate=is_duplicate, is_listed=is_listed)])
 
     # -- the table ----------------------------------------------------------------

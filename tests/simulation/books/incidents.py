@@ -201,6 +201,9 @@ class Incidents(History):
     def _dismiss_recall(self, entry_id: str, transfer: Transfer) -> None:
         """Dismiss a debit, and require that the member has then given back as much of it as she could."""
         cluster, model, member = self._cluster, self._model, transfer.member
+        for listed in checks.list_unmatched(cluster).values():
+            if listed.state == pb.BANK_TRANSFER_STATE_MATCHED:  # Its interrupted deposit may be in the way.
+                self._decide(listed.id, is_final=True)
         is_due = bool(model.deposits_of(transfer)) and not transfer.is_reclaimed
         before_minor = model.balance_minor(member)
         due_minor = min(transfer.amount_minor, before_minor) if is_due else 0
@@ -216,7 +219,10 @@ class Incidents(History):
             event = "recall taken back by its dismissal"
         except FailedPrecondition as refusal:
             checks.require_equal(refusal.reason, "RECALL_IN_PAYOUT", "the reason")
-            cluster.call("ResolveTransfer", id=entry_id, **answer, **WHY)
+            try:
+                cluster.call("ResolveTransfer", id=entry_id, **answer, **WHY)
+            except FailedPrecondition:  # A payout may hold the rest.
+                cluster.call("ResolveTransfer", id=entry_id, **answer | {"take_back_minor": due_minor}, **WHY)
             event = "recall taken back with an answer"
         self._check()
         checks.require_equal(before_minor - model.balance_minor(member), due_minor, f"what {transfer} takes back")

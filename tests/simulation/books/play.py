@@ -390,7 +390,11 @@ class Play(Uploads):
         for entry in self._cluster.call("GetPayoutEvidence", bank=BANK).entries:
             row = self._records.rows[entry.id]
             if row.entry.kind == "recall":
-                self._cluster.call("ResolveTransfer", id=entry.id, keep_payouts=True, **WHY)
+                try:
+                    self._cluster.call("ResolveTransfer", id=entry.id, keep_payouts=True, **WHY)
+                except FailedPrecondition as refusal:  # The deposit of a top-up was interrupted.
+                    checks.require_equal(refusal.reason, "RECALL_IN_PAYOUT", "the reason")
+                    continue
             elif row.entry.kind == "diverted payout":
                 loss_minor = entry.entry.amount_minor
                 self._cluster.call("ResolveDebits", entry_ids=[entry.id], loss_minor=loss_minor, **WHY)

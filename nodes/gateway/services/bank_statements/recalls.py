@@ -5,13 +5,14 @@ from her available balance. The first row that applies decides:
 
     If the member                                                     then the dismissal
     has a withdrawal that waits for approval                          is refused
-    has less than the recall, and has a payout in a run               is refused
+    has a top-up whose deposit was interrupted                        is refused, unless the recalled one is known
+    has less than is to be taken back, and has a payout in a run      is refused
     has nothing, or has certainly not been credited                   takes nothing
     may not have been credited, or has had money withdrawn by staff   is refused
     is anybody else                                                   takes the recall, or all that she has
 
-Staff overrule all but the first row by stating an amount, or by taking nothing back. They must do either for a
-possible recall. A withdrawal's key comes from its reversal, and it precedes the dismissal, so a repeat takes
+Staff overrule all but the first two rows by stating an amount, or by taking nothing back. They must do either for
+a possible recall. A withdrawal's key comes from its reversal, and it precedes the dismissal, so a repeat takes
 nothing twice, and the reversal stops the payouts until the money is back.
 """
 
@@ -27,7 +28,7 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, ACCOUNT_STATUS_CLOSED, Balance
 from nodes.core.closed_loop import recalls as rules
 from nodes.core.closed_loop import top_up
-from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, is_worth_repeating
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, is_worth_repeating
 from nodes.core.closed_loop.batches import Row, account_of
 from nodes.core.closed_loop.payout_evidence import may_recall_top_up
 from nodes.core.closed_loop.payout_resolutions import to_words
@@ -36,7 +37,7 @@ from nodes.core.models import Decision, Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
-from nodes.gateway.services.bank_statements.outcomes import read_recallable
+from nodes.gateway.services.bank_statements.outcomes import page_open_items, read_recallable
 from nodes.gateway.services.bank_statements.payouts import Marks
 from nodes.gateway.services.bank_statements.resolutions import Choice, Request
 from nodes.gateway.services.bank_statements.waiting import list_withdrawn_accounts
@@ -126,7 +127,7 @@ class TakeBacks:
                 f"{describe_entry(reversal)} recalls a top-up of {choice.item.recalled_account}"
             )
         elif not (owed_minor := sum(payout.amount_minor for payout in payouts if rules.can_take_back(payout))):
-            self.claims[reversal.id] = Claim(reversal, account, amount_minor)
+            self.claims[reversal.id] = Claim(reversal, account, amount_minor, "", await _find_held(payouts, state))
         elif owed_minor < amount_minor:
             raise FailedPrecondition(
                 f"{account} is owed only {format_money(owed_minor, reversal.currency)} outside a run: take back"
@@ -156,10 +157,9 @@ class TakeBacks:
             if may_be_credited:
                 raise _refuse(reversal, "", f"may be in a wallet: find out in whose, and {_DECIDE}")
             return
-        payouts = (it for it in self._of(account) if not 0 < it.withdrawn_sequence < credited)
-        unsettled = [payout for payout in payouts if state_of(payout) in UNSETTLED]
-        owed_minor = sum(payout.amount_minor for payout in unsettled if rules.can_take_back(payout))
-        other = next((payout for payout in unsettled if not rules.can_take_back(payout)), None)
+        payouts = [it for it in self._of(account) if not 0 < it.withdrawn_sequence < credited]
+        owed_minor = sum(payout.amount_minor for payout in payouts if rules.can_take_back(payout))
+        other = await _find_held(payouts, state)
         withdrawn_minor = await self._sum_withdrawn(account, credited, state) if credited else 0
         doubt = "may already have been withdrawn by staff" if withdrawn_minor else ""
         claim = Claim(
@@ -246,6 +246,7 @@ async def find_take_backs(
     found = TakeBacks(request.actor, is_stored=is_stored)
     is_dismissal = not choices[0].account
     check_field("keep_payouts", is_dismissal or not request.keep_payouts, "must be set only for a dismissal")
+    await _refuse_interrupted_top_ups(engine, choices)
     if isinstance(request, pb.ResolveTransferRequest) and (request.take_back_account or request.take_back_minor):
         account = _check_stated(request, choices[0])
         await engine.query(partial(found.add_withdrawn, choices))
@@ -276,6 +277,31 @@ def refuse_waiting_withdrawals(
             raise _refuse(recalls[account], account, f"{problem}: accept or reject that under Proposals first")
 
 
+async def _refuse_interrupted_top_ups(engine: PaymentEngine, choices: Sequence[Choice]) -> None:
+    """Raise `FailedPrecondition` if the next upload would credit a top-up that an unpaired recall may concern."""
+    recalls = [choice.transfer for choice in _list_open_recalls(choices) if not choice.transfer.credit_id]
+    if not recalls:
+        return
+    chosen_ids = {choice.transfer.id for choice in choices}
+    async for page in page_open_items(engine):
+        for credit in (it.transfer for it in page if it.transfer and it.state is State.MATCHED):
+            for recall in recalls:
+                if credit.id not in chosen_ids and rules.may_concern(recall, credit):
+                    problem = f"may be {describe_entry(credit)}, whose deposit was interrupted"
+                    raise _refuse(recall, credit.account, f"{problem}: credit or dismiss that under Top-ups first")
+
+
+async def _find_held(payouts: Sequence[Payout], state: GatewayState) -> Payout | None:
+    """Return a payout that may hold money from a wallet, and from which nothing can be taken back."""
+    # An interrupted run may not have recorded its withdrawals.
+    started_ids = {run.id for run in await state.store.tables.payouts.unsealed_runs() if run.started_at_us}
+    for payout in payouts:
+        is_interrupted = state_of(payout) is PayoutState.PLANNED and payout.run_id in started_ids
+        if is_interrupted or (state_of(payout) in UNSETTLED and not rules.can_take_back(payout)):
+            return payout
+    return None
+
+
 def _list_open_recalls(choices: Iterable[Choice]) -> list[Choice]:
     return [choice for choice in choices if _is_recall(choice) and choice.item.is_open]
 
@@ -303,12 +329,16 @@ def _check_claim(claim: Claim, funds_minor: int) -> None:
         remedy = "resolve that payout under Payouts first"
         if state_of(payout) is PayoutState.OPEN:
             remedy = "if the bank does not have its file yet, put that payout back under Payouts first"
+        elif state_of(payout) is PayoutState.PLANNED:
+            remedy = "finish or abandon its run first"
+        funds = format_money(funds_minor, claim.reversal.currency)
+        decision = f"take back at most the remaining {funds} (--take-back), or take nothing back (--keep-payouts)"
         raise _refuse(
             claim.reversal,
             claim.account,
             f"may be in a payout of {format_money(payout.amount_minor, claim.reversal.currency)} that is"
             f" {to_words(state_of(payout))}: {remedy}. If it is too late, or you have already withdrawn the money,"
-            f" {_DECIDE}",
+            f" {decision}",
         )
     if claim.doubt and funds_minor:
         raise _refuse(claim.reversal, claim.account, f"{claim.doubt}: {_DECIDE}")

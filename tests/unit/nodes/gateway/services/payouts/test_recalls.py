@@ -12,7 +12,8 @@ from nodes.core.closed_loop.reconciliation import Line
 from nodes.core.closed_loop.top_up import reference_of
 from nodes.core.models import Kind
 from nodes.gateway.services.bank_statements.service import BankStatementService
-from nodes.rpc.errors import FailedPrecondition, InvalidArgument
+from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
 from tests.support.gateway.desk import DEPOSIT
 from tests.support.gateway.desk import desk as desk
@@ -254,6 +255,23 @@ async def test_a_stored_dismissal_that_follows_its_withdrawal_is_accepted_and_ta
     assert ((await treasury.accept(proposal)).state, balance(treasury)) == (DONE, 50)
 
 
+async def test_a_recall_stays_open_while_an_interrupted_run_has_her_money(treasury, top_ups):
+    async def order_and_crash(*arguments, order=Funder.order_payouts):
+        await order(*arguments)
+        raise TypeError
+
+    run_id = await plan(treasury)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Funder, "order_payouts", order_and_crash)
+        with pytest.raises(TypeError):
+            await treasury.start(run_id)
+    [entry_id] = await recall(treasury, top_ups[0])
+    assert await reason_of(dismiss(treasury, entry_id)) == UNDECIDED
+    await treasury.start(run_id)
+    await treasury.call("ResolvePayouts", run_id=run_id, resolution="PAYOUT_RESOLUTION_PUT_BACK", **WHY)
+    assert await dismiss(treasury, entry_id) == 200
+
+
 async def test_a_recall_stays_open_while_her_account_is_frozen(treasury, top_ups):
     [entry_id] = await recall(treasury, top_ups[0])
     await treasury.move("alice", Kind.FREEZE)
@@ -295,6 +313,50 @@ async def test_an_unmarked_recall_stops_the_runs_until_staff_say_what_it_is(
     await treasury.start(await plan(treasury))
     assert await amounts(treasury, "OPEN") == [paid_minor]
     assert (await treasury.books()).lines[Line.OTHER_DEBITS] == -200
+
+
+@pytest.mark.parametrize("fields", [{}, {"amount_minor": 290}, {"text": "", "may_be_recall": True}])
+@pytest.mark.parametrize("answer", [{"keep_payouts": True}, {"take_back_minor": 9}])
+async def test_an_unmarked_recall_is_not_dismissed_before_the_interrupted_deposit_of_its_top_up(
+    treasury, top_ups, fields, answer
+):
+    top_up = treasury.credit(300)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BankStatementService, "_deposit", AsyncMock(side_effect=Unavailable("HDFC is down")))
+        with pytest.raises(Unavailable):
+            await treasury.upload(top_up, top_up | {"is_credit": False} | fields)
+    [debit] = (await treasury.evidence()).entries
+    account = {"take_back_account": "alice@HDFC"} if "take_back_minor" in answer else {}
+    assert await reason_of(dismiss(treasury, debit.id, **answer, **account)) == UNDECIDED
+    await treasury.upload()
+    await dismiss(treasury, debit.id, take_back_account="alice@HDFC", take_back_minor=debit.entry.amount_minor)
+    assert balance(treasury) == 550 - debit.entry.amount_minor
+
+
+@pytest.mark.parametrize("debit_minor", [300, 290])
+async def test_a_top_up_imported_after_its_unmarked_recall_is_left_to_staff(treasury, top_ups, debit_minor):
+    await treasury.upload(treasury.credit(debit_minor, is_credit=False))
+    await dismiss(treasury, (await treasury.evidence()).entries[0].id, keep_payouts=True)
+    await treasury.upload(treasury.credit(300))
+    assert balance(treasury) == 250
+
+
+async def test_an_amount_is_not_stated_in_vain_while_her_money_is_in_a_run(treasury, top_ups):
+    run = await treasury.start(await plan(treasury))
+    await treasury.upload(top_ups[0] | {"is_credit": False}, treasury.credit(7))
+    [debit] = (await treasury.evidence()).entries
+    answer = {"take_back_account": "alice@HDFC", "take_back_minor": 200}
+    assert await reason_of(dismiss(treasury, debit.id, **answer)) == UNDECIDED
+    await treasury.call("ResolvePayouts", run_id=run.id, resolution="PAYOUT_RESOLUTION_PUT_BACK", **WHY)
+    await dismiss(treasury, debit.id, **answer)
+    assert balance(treasury) == 57
+
+
+async def test_what_she_still_has_can_be_taken_back_if_the_bank_has_the_file(treasury, top_ups):
+    await treasury.start(await plan(treasury))
+    await treasury.upload(top_ups[0] | {"is_credit": False}, treasury.credit(7))
+    [debit] = (await treasury.evidence()).entries
+    assert await dismiss(treasury, debit.id, take_back_account="alice@HDFC", take_back_minor=7) == 7
 
 
 async def test_an_unmarked_recall_does_not_pass_for_the_debit_of_a_run_with_its_amount(treasury, top_ups):
