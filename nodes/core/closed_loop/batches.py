@@ -43,7 +43,7 @@ from uuid import UUID
 
 from interbank.money import PAYMENT_MAX, format_money
 from interbank.sanitize import quote
-from nodes.core.models import Decision, Kind, Reason, Transaction
+from nodes.core.models import LOST_MEMO, Decision, Kind, Reason, Transaction
 
 PASSING_REASONS = Reason.BANK_UNAVAILABLE, Reason.ABORTED_BY_BANK
 """The reasons for a decline that say nothing about the account, so that a repeat may succeed."""
@@ -54,7 +54,7 @@ ZERO_DECIMALS = "", ".0", ".00", ",0", ",00"
 _DERIVED_ID_VERSION = 8
 """See `interbank.payment_files.file_payment_id`."""
 _MONTH = "(jan|jän|feb|fév|mar|mär|mrz|apr|avr|ma[iy]|ju[nl]|jui[nl]|aug|août|sept?|o[ck]t|nov|d[eé][cz])[vr]?"
-_DATE = re.compile(rf"[0-9]{{1,2}}[./][0-9]{{1,2}}[./][0-9]{{2,4}}|[0-9./-]{{0,3}}{_MONTH}[0-9./-]{{0,4}}")
+SAVED_DATE = re.compile(rf"[0-9]{{1,2}}[./][0-9]{{1,2}}[./][0-9]{{2,4}}|[0-9./-]{{0,3}}{_MONTH}[0-9./-]{{0,4}}")
 """What a spreadsheet makes of a row ID that it takes for a date, such as ``Jan 27`` or ``01.01.2027``."""
 _EXAMPLES_MAX = 5
 _WARNINGS_MAX = 20
@@ -359,13 +359,13 @@ class Batch:
 
         Next month's allowance has the same amounts and reasons too, but it has a new key and intact row IDs.
         """
-        is_id_suspect = not row.row_id or _DATE.fullmatch(row.row_id)
+        is_id_suspect = not row.row_id or SAVED_DATE.fullmatch(row.row_id)
         is_latest = True
         for decision in equal:
             transaction = decision.transaction
             # Without a mark, the batch is unknown. Asking about older ones too would never end.
             may_be_own = is_latest and not transaction.metadata
-            has_reason = transaction.memo == row.reason
+            has_reason = transaction.memo in (row.reason, LOST_MEMO)
             if transaction.metadata == self.mark or (has_reason and (is_id_suspect or may_be_own)):
                 yield decision
             is_latest &= not has_reason

@@ -26,7 +26,7 @@ from tests.support.gateway.calling import refusal
 from tests.support.gateway.desk import AS_DAVE, DEPOSIT
 from tests.support.gateway.desk import desk as desk
 from tests.support.gateway.engine import OPERATOR
-from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection
+from tests.support.gateway.funding import OPENING_MINOR, LedgerConnection, rescue_funding
 
 LEFT, DONE, DECLINED = pb.STEP_STATE_LEFT, pb.STEP_STATE_DONE, pb.STEP_STATE_DECLINED
 ALICE, BOB, AWAY = "alice@HDFC", "bob@HDFC", "bob@ICICI"
@@ -263,9 +263,21 @@ async def test_a_row_whose_id_may_have_changed_needs_a_confirmation(
     assert office.hdfc.gains() == [0, 10]
 
 
-async def test_a_row_of_an_unknown_batch_is_doubted_only_until_an_equal_one_has_followed(desk, office):
+@pytest.mark.parametrize("row_id", ["Jan 27", ""])
+async def test_a_row_whose_id_has_changed_is_doubted_after_a_recovery_has_lost_its_reason(desk, office, row_id):
+    await rescue_funding(desk.gateway, 5, Series.of_row_id("2027-01").next_id())
+    with pytest.raises(FailedPrecondition):
+        await desk.call(OPERATOR, "RunBatch", allowance("january", row_id))
+    await desk.call(OPERATOR, "RunBatch", allowance("january", row_id, rows_are_new=True))
+    assert office.hdfc.gains() == [0, 10]
+
+
+@pytest.mark.parametrize("is_rescued", [False, True])
+async def test_a_row_of_an_unknown_batch_is_doubted_only_until_an_equal_one_has_followed(desk, office, is_rescued):
     funder = Funder(desk.gateway.engine, desk.gateway.submitter, "INR")
     set_caller(OPERATOR)
+    if is_rescued:
+        await rescue_funding(desk.gateway, 5, Series.of_row_id("2027-01").next_id())
     await funder.order(Kind.DEPOSIT, [Row(BOB, 5, "why", "2027-01")], "root")
     with pytest.raises(FailedPrecondition):
         await desk.call(OPERATOR, "RunBatch", allowance("february", "2027-02"))
