@@ -10,12 +10,15 @@ from zipfile import ZipFile, ZipInfo
 from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN, infer_code
 from interbank.lists.rows import Area, ListError, name_cell
 from interbank.lists.survey import Survey, missing_value, password_needed, unknown_format
+from interbank.sanitize import quote
 
 _Attributes = dict[str, str]
 _COMMENT = "office:annotation"
 _ATTACHMENTS = _COMMENT, "draw:", "dr3d:"
 _DEPTH_MAX = 100
 """A parser needs memory for each open element. Spreadsheets nest about ten."""
+_LEGIBLE_MIN = {"width": 1, "ht": 3}
+"""A narrower column, in characters, or a lower row, in points, has been dragged shut."""
 
 
 def survey_archive(content: bytes, survey: Survey) -> None:
@@ -93,6 +96,8 @@ class _XlsxBook:
         self.format_codes = dict(BUILT_IN_CODES)
         self.format_ids: list[int] = []
         """The number format of each style."""
+        self.rule_codes: list[str] = []
+        """The number format that each style for conditional formatting sets, if any."""
         self.is_calculated = True
         """Programs that cannot calculate store 0 as every formula's value, and ask for a calculation."""
         self.text_uses = Counter[int]()
@@ -107,6 +112,10 @@ class _XlsxBook:
                 self._section = section
             case "numFmt" if self._section == "numFmts":
                 self.format_codes[int(attributes["numFmtId"])] = attributes["formatCode"]
+            case "dxf":
+                self.rule_codes.append("")
+            case "numFmt" if self._section == "dxfs":
+                self.rule_codes[-1] = attributes["formatCode"]
             case "xf" if self._section == "cellXfs":
                 self.format_ids.append(int(attributes.get("numFmtId", 0)))
             case "sheet":
@@ -124,7 +133,7 @@ class _XlsxSheet:
         self._survey, self._book, self._formats = survey, book, formats
         self._row = self._column = 0
         self._cell: _Attributes = {}
-        self._tag = self._value = ""
+        self._tag = self._value = self._ruled_cells = ""
         self._has_formula = self._has_value = self._is_hidden = False
 
     def start(self, tag: str, attributes: _Attributes) -> None:
@@ -145,6 +154,18 @@ class _XlsxSheet:
             self._survey.hide_columns(int(attributes["min"]), int(attributes["max"]))
         elif tag == "f":
             self._has_formula = True
+        elif tag == "conditionalFormatting":
+            self._ruled_cells = attributes.get("sqref", "")
+        elif tag == "cfRule" and (style := attributes.get("dxfId")):
+            self._check_rule(self._book.rule_codes[int(style)])
+
+    def _check_rule(self, code: str) -> None:
+        if code.lower() not in ("", "general"):
+            raise ListError(
+                1,
+                f"conditional formatting can change how the cells {quote(self._ruled_cells)} show their numbers:"
+                " delete that rule, or its number format",
+            )
 
     def add_text(self, text: str) -> None:
         if self._tag in ("v", "t"):
@@ -169,7 +190,7 @@ class _XlsxSheet:
 
 
 def _is_hidden(attributes: _Attributes, size: str) -> bool:
-    return attributes.get("hidden") in ("1", "true") or float(attributes.get(size) or 1) == 0
+    return attributes.get("hidden") in ("1", "true") or float(attributes.get(size) or "inf") < _LEGIBLE_MIN[size]
 
 
 @lru_cache(maxsize=256)

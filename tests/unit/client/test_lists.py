@@ -11,6 +11,9 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 import openpyxl
 import pytest
+from openpyxl.formatting.rule import Rule
+from openpyxl.styles.differential import DifferentialStyle
+from openpyxl.styles.numbers import NumberFormat
 
 from interbank.lists.rows import Choices, Layout, ListError
 from interbank.lists.table import Table
@@ -174,6 +177,16 @@ def test_merged_cells_are_harmless_in_a_title_in_an_ignored_column_and_over_an_u
     assert read(merged("B2:C2", HEADER, ["a", 1])) == [(2, "a", 100)]
 
 
+def with_rule(number_format):
+    rule = Rule("cellIs", operator="greaterThan", formula=["0"], dxf=DifferentialStyle(numFmt=number_format))
+    return changed(lambda sheet: sheet.conditional_formatting.add("B2:B9", rule), HEADER, ["a", 1250])
+
+
+@pytest.mark.parametrize("number_format", [None, NumberFormat(164, "General")])
+def test_conditional_formatting_that_sets_no_number_format_changes_nothing(number_format):
+    assert read(with_rule(number_format)) == [(2, "a", 125_000)]
+
+
 def test_a_comment_a_picture_and_an_empty_hidden_column_change_nothing():
     picture = "<draw:frame><draw:image><text:p/></draw:image></draw:frame>"
     comment = "<office:annotation><text:p>9</text:p></office:annotation>"
@@ -267,6 +280,15 @@ REFUSALS = {
         lambda: changed(lambda sheet: setattr(sheet.column_dimensions["B"], "hidden", True), HEADER, ["a", 1]),
         "B1 is hidden",
     ),
+    "column dragged shut": (
+        lambda: changed(lambda sheet: setattr(sheet.column_dimensions["B"], "width", 0.14), HEADER, ["a", 1]),
+        "B1 is hidden",
+    ),
+    "row dragged shut": (
+        lambda: changed(lambda sheet: setattr(sheet.row_dimensions[2], "height", 0.75), HEADER, ["a", 1]),
+        "row 2 is hidden",
+    ),
+    "conditional number format": (lambda: with_rule(NumberFormat(164, '0"."00')), "B2:B9"),
     "hidden column in xls": (lambda: saved("xlwt/hidden.xls"), "B1 is hidden"),
     "hidden column in ods": (lambda: ods(HEADER, ["a", "1"], columns=COLUMN + HIDDEN_COLUMN), "B1 is hidden"),
     "hidden sheet": (
