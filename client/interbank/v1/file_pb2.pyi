@@ -202,7 +202,8 @@ class RegisterFileRequest(_message.Message):
     def end_to_end_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """All end-to-end IDs in `payment_hashes`, if there are at most 1,000 different ones. Optional. The gateway then
         looks them up in an index, instead of reading all of the user's payments. It does not if many of them are
-        numbers. A number also matches an earlier ID with leading zeros or a final `.0`.
+        numbers. A number also matches an earlier ID with leading zeros or a final `.0`. An ID such as `2027-01`
+        and one that a spreadsheet has saved as a date, such as `Jan 27`, match if the payment is recent.
         """
 
     @_builtins.property

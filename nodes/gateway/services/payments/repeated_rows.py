@@ -4,7 +4,8 @@ A row *repeats* a payment of its user that has the same payee and amount, if one
 
     the payment is   and
     ---------------  ----------------------------------------------------------------------------------------
-    recent           one of the two has no end-to-end ID, or both have the same
+    recent           one of the two has no end-to-end ID, or both have the same, or a spreadsheet may have
+                     turned one into the other, as `2027-01` into `Jan 27`
     recent           has the same memo, and was not made before the row's execution date, because a program
                      that exports a pain.001 file again may give every row a new ID
     of any age       has the same end-to-end ID and the same memo
@@ -24,7 +25,7 @@ from msgspec.structs import replace
 
 from interbank.payment_files import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
 from interbank.v1 import file_pb2 as pb
-from nodes.core.closed_loop.batches import ZERO_DECIMALS
+from nodes.core.closed_loop.batches import SAVED_DATE, ZERO_DECIMALS
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
@@ -38,6 +39,8 @@ RECENT_DAYS = 5
 """Longer than a weekend with two holidays, and shorter than the week between two wages."""
 RECENT_US = RECENT_DAYS * 24 * 3600 * 1_000_000
 _WHOLE_NUMBER = re.compile(r"([0-9]+)([.,]0+)?")
+_TYPED_DATE = re.compile(r"[0-9]{4}[/-][0-9]{1,2}([/-][0-9]{1,2})?|[0-9]{1,2}[/-]([0-9]{1,2}|[0-9]{4})")
+"""An ID that a spreadsheet turns into a `SAVED_DATE`."""
 _PADDED_DIGITS_MAX = 15
 _ID_LENGTH_MAX = 35
 _LOOKUPS_MAX = 1000
@@ -71,6 +74,8 @@ class RowCheck:
         self._own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
         self._transfers = {row.transfer_hash for row in request.rows}
         self._digests = set(request.payment_hashes) - {0}
+        self._typed_dates = [*filter(_TYPED_DATE.fullmatch, request.end_to_end_ids)]
+        self._saved_dates = [*filter(_is_saved_date, request.end_to_end_ids)]
 
     async def look_in_flight(self) -> tuple[bool, int]:
         """Return whether an unpaid row may repeat a payment in flight, and the newest decision at that moment."""
@@ -141,11 +146,19 @@ class RowCheck:
             yield from (("any", transfer, 0), ("memo", transfer, memo))
             if not has_id:
                 yield "no id", transfer, 0
+            for text in self._list_conversions(payment.end_to_end_id):
+                yield "id", hash_payment(payee, payment.amount_minor, text), 0
         for spelling in _spellings(payment.end_to_end_id, _PADDED_DIGITS_MAX) if has_id else ():
             if (digest := hash_payment(payee, payment.amount_minor, spelling)) in self._digests:
                 yield "id and memo", digest, memo
                 if is_recent:
                     yield "id", digest, 0
+
+    def _list_conversions(self, end_to_end_id: str) -> list[str]:
+        """Return the file's IDs that a spreadsheet may have made of an ID, or that it may have turned into it."""
+        if self._saved_dates and _TYPED_DATE.fullmatch(end_to_end_id):
+            return self._saved_dates
+        return self._typed_dates if self._typed_dates and _is_saved_date(end_to_end_id) else []
 
     def _list_queries(self) -> list[terms.Query]:
         """Return the searches that together find every payment that a row can repeat."""
@@ -178,6 +191,10 @@ async def has_unpaid(engine: PaymentEngine, user: str, name: str, positions: Ite
         if len(await _find_decided(engine, user, name, page)) < len(page):
             return True
     return False
+
+
+def _is_saved_date(end_to_end_id: str) -> bool:
+    return SAVED_DATE.fullmatch(end_to_end_id.casefold().replace(" ", "")) is not None
 
 
 def _spellings(end_to_end_id: str, width_max: int) -> set[str]:

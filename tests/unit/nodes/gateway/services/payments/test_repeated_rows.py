@@ -141,6 +141,12 @@ async def test_a_row_is_not_paid_again_after_a_spreadsheet_has_read_its_id_as_a_
         ("S-1,December", "S-1,January", 121, PAID),
         ("S-1,Salary 12", "S-1,SALARY  12", 24 * 800, REFUSED),
         ("007,", "7,", 24 * 800, REFUSED),
+        ("2027-01,Salary", "Jan 27,Salary", 73, REFUSED),
+        ("2027-01-29,Salary", "29.01.2027,Salary", 0, REFUSED),
+        ("Jan-27,Salary", "01/2027,Salary", 0, REFUSED),
+        ("2027-01,Salary", "Feb 27,Salary", 121, PAID),
+        ("2027-01-28,Wages", "2027-01-29,Wages", 24, PAID),
+        ("28.01.2027,Wages", "29.01.2027,Wages", 24, PAID),
     ],
 )
 async def test_an_equal_payment_counts_by_its_age_id_and_memo(services, wait, first, second, hours, result):
