@@ -70,14 +70,14 @@ async def test_a_skipped_day_whose_entries_cancel_is_named_and_then_credited(off
     assert (office.bank.gains(), await office.unmatched()) == ([10000, 1200], [])
 
 
-async def test_a_day_that_may_be_skipped_is_named_and_hides_no_moved_entry(office):
+async def test_a_day_that_may_be_skipped_is_named_and_holds_no_repeated_top_up(office):
     await upload(office, camt.file_of(camt.booking("2026-06-01", "12", ALICE), last=MON))
     wednesday = camt.file_of(camt.booking(WED, "12", ALICE), camt.booking(WED, "5", BOB), opening="12")
     found = await preview(office, wednesday)
     assert [*found.skipped_days] == [pb.StatementGap(first_date=TUE, last_date=TUE)]
     _, details = await office.describe(await office.request_for(read(wednesday)))
     assert any(TUE in detail[1] for detail in details if isinstance(detail, WarningDetail))
-    assert await upload(office, wednesday) == [State.POSSIBLE_DUPLICATE, State.CREDITED]
+    assert await upload(office, wednesday) == [State.CREDITED] * 2
 
 
 @pytest.mark.parametrize(("reference", "state"), [("A1", State.POSSIBLE_DUPLICATE), ("A2", State.CREDITED)])
@@ -134,7 +134,8 @@ async def test_a_payout_run_is_sent_once_although_one_file_has_its_sum_and_anoth
     first, second = [report, camt.file_of(batch("140", "DBIT", *parts), opening="500")][::step]
     assert {*await upload(office, first)} == {State.PAYOUT_SENT}
     found = await preview(office, second)
-    assert (found.has_news, [*found.missing]) == (False, [])
+    # A statement that follows a report adds only that the day's balance is final.
+    assert (found.has_news, [*found.missing]) == (first is report, [])
     assert {*await upload(office, second)} == {State.ALREADY_RECORDED}
     stored = await office.gateway.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
     assert [state_of(payout) for payout in stored] == [PayoutState.SENT] * 2

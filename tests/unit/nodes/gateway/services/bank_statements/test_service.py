@@ -70,7 +70,7 @@ async def test_only_booked_credits_in_the_currency_are_credited(office):
         (transfer(account="bob@HDFC"), "account"),
         (transfer("nobody", account="bob@HDFC"), "account"),
         (transfer(text=reference_of("alice@ICICI"), account="alice@ICICI"), "account"),
-        (transfer(is_credit=False, account="alice@HDFC"), "account"),
+        (transfer(is_credit=False, text="fee", account="alice@HDFC"), "account"),
         (transfer(booking_date="20270105"), "booking_date"),
         (transfer(booking_date=""), "booking_date"),
         (transfer(amount_minor=-1), "amount_minor"),
