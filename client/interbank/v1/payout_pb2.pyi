@@ -1997,8 +1997,13 @@ class GetPayoutEvidenceResponse(_message.Message):
     CORRECTIONS_FIELD_NUMBER: _builtins.int
     STATEMENTS_FIELD_NUMBER: _builtins.int
     IS_STOPPED_FIELD_NUMBER: _builtins.int
+    HAS_GONE_BACK_FIELD_NUMBER: _builtins.int
     is_stopped: _builtins.bool
-    """True if no run can start, because there are `entries` or `corrections`, or the statements are not current."""
+    """True if no run can start, because there are `entries` or `corrections`, the statements are not current, or
+    `has_gone_back` is set.
+    """
+    has_gone_back: _builtins.bool
+    """True if `CompareHistory` has stopped the gateway. The other fields then describe an outdated history."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[_bank_statement_pb2.BankTransfer]:
         """The open reversals and possible recalls, and the open debits that contradict the payouts, oldest first, up to
@@ -2035,10 +2040,11 @@ class GetPayoutEvidenceResponse(_message.Message):
         corrections: _abc.Iterable[Global___OpenCorrection] | None = ...,
         statements: Global___StatementCoverage | None = ...,
         is_stopped: _builtins.bool = ...,
+        has_gone_back: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["recovery", b"recovery", "statements", b"statements"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["corrections", b"corrections", "credits", b"credits", "entries", b"entries", "is_stopped", b"is_stopped", "payouts", b"payouts", "recovery", b"recovery", "statements", b"statements"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["corrections", b"corrections", "credits", b"credits", "entries", b"entries", "has_gone_back", b"has_gone_back", "is_stopped", b"is_stopped", "payouts", b"payouts", "recovery", b"recovery", "statements", b"statements"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

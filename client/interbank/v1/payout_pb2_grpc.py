@@ -220,7 +220,7 @@ class PayoutServiceServicer:
         window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
+        `PAYOUTS_STOPPED` or `GONE_BACK_IN_TIME`, if `GetPayoutEvidence` says that the runs are stopped.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -238,6 +238,7 @@ class PayoutServiceServicer:
         - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
         `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
         in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
+        Any run is refused with `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

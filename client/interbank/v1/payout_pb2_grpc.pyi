@@ -78,7 +78,7 @@ class PayoutServiceStub:
     window is started.
 
     Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
+    `PAYOUTS_STOPPED` or `GONE_BACK_IN_TIME`, if `GetPayoutEvidence` says that the runs are stopped.
     """
     StartPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.StartPayoutRunRequest, _payout_pb2.StartPayoutRunResponse]
     """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
@@ -92,6 +92,7 @@ class PayoutServiceStub:
     - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
       `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
       in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
+      Any run is refused with `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
     """
     AbandonPayoutRun: _grpc.UnaryUnaryMultiCallable[_payout_pb2.AbandonPayoutRunRequest, _payout_pb2.AbandonPayoutRunResponse]
@@ -258,7 +259,7 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
     window is started.
 
     Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-    `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
+    `PAYOUTS_STOPPED` or `GONE_BACK_IN_TIME`, if `GetPayoutEvidence` says that the runs are stopped.
     """
     StartPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.StartPayoutRunRequest, _payout_pb2.StartPayoutRunResponse]  # type: ignore[assignment]
     """Withdraws the planned amounts, and seals the run. A payout is left out if its destination has changed, if its
@@ -272,6 +273,7 @@ class PayoutServiceAsyncStub(PayoutServiceStub):
     - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
       `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
       in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
+      Any run is refused with `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
     - `UNAVAILABLE`: some payouts are left. Repeat the request.
     """
     AbandonPayoutRun: _aio.UnaryUnaryMultiCallable[_payout_pb2.AbandonPayoutRunRequest, _payout_pb2.AbandonPayoutRunResponse]  # type: ignore[assignment]
@@ -477,7 +479,7 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         window is started.
 
         Errors: as for `PreviewPayoutRun`, and `FAILED_PRECONDITION` if there is nobody to pay or, with the reason
-        `PAYOUTS_STOPPED`, if `GetPayoutEvidence` says that the runs are stopped.
+        `PAYOUTS_STOPPED` or `GONE_BACK_IN_TIME`, if `GetPayoutEvidence` says that the runs are stopped.
         """
 
     @_abc_1.abstractmethod
@@ -497,6 +499,7 @@ class PayoutServiceServicer(metaclass=_abc_1.ABCMeta):
         - `FAILED_PRECONDITION`: the plan is too old, or the request is waiting for a second operator (see
           `ProposalService`). A run that has not been started is also refused with the reason `PAYOUTS_STOPPED`, as
           in `PlanPayoutRun`, and with `RECOVERY_UNCONFIRMED` if `recovery_confirmation` is missing or outdated.
+          Any run is refused with `GONE_BACK_IN_TIME` if `CompareHistory` has stopped the gateway.
         - `UNAVAILABLE`: some payouts are left. Repeat the request.
         """
 

@@ -10,6 +10,7 @@ from interbank.v1.bank_statement_pb2 import BankTransfer
 from nodes.bank_statements.transfers import describe_state
 from nodes.core.closed_loop.bank_transfers import State
 from nodes.core.closed_loop.coverage import Coverage
+from nodes.core.history.witness import GONE_BACK, REMEDY
 from nodes.presentation.payout_evidence import list_debits, list_reversals
 from orchestrator.admin.money.payouts import describe_payouts, payout_to_json
 from orchestrator.output.console import render_table
@@ -17,6 +18,8 @@ from orchestrator.output.console import render_table
 
 def describe(bank: str, found: pb.GetPayoutEvidenceResponse, currency: str, zone: tzinfo) -> list[str]:
     """Return the lines that list a bank's evidence, with the command that resolves each kind."""
+    if found.has_gone_back:  # The recovery will change everything else.
+        return [f"{bank}: the payouts are stopped, because {GONE_BACK}: {REMEDY}"]
     lines = [f"{bank}: " + ("the payouts are stopped" if found.is_stopped else "nothing stops the payouts")]
     if reversals := list_reversals(found):
         lines += _describe_entries(reversals)
@@ -112,6 +115,7 @@ def to_json(found: pb.GetPayoutEvidenceResponse) -> dict[str, Any]:
     statements = {name: getattr(found.statements, name) for name in Coverage._fields}
     return {
         "is_stopped": found.is_stopped,
+        "has_gone_back": found.has_gone_back,
         "entries": [*map(_entry_to_json, found.entries)],
         "credits": [*map(_entry_to_json, found.credits)],
         "payouts": [*map(payout_to_json, found.payouts)],

@@ -10,6 +10,7 @@ from nodes.core.closed_loop.payout_evidence import day_of, find_unconfirmed, may
 from nodes.core.closed_loop.payouts import PayoutRun
 from nodes.core.closed_loop.real_account import Correction
 from nodes.core.closed_loop.skipped_days import name_days
+from nodes.core.history.witness import GONE_BACK, REMEDY
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.services.payout_evidence.coverage import UPLOAD, explain_missing, load_account, read_coverage
@@ -54,6 +55,17 @@ async def read_open_corrections(bank: str, state: ReadState) -> list[Correction]
     reader = state.store.tables.real_accounts
     ibans = [account.iban for account in await reader.read_rows() if account.bank == bank]
     return [it for iban in ibans for it in await reader.corrections(iban) if not (it.is_filled or it.confirmed_by)]
+
+
+def refuse_gone_back() -> FailedPrecondition:
+    """Return the refusal of a gateway whose database lacks records of the off-site repository."""
+    return FailedPrecondition(GONE_BACK, advice=f"the administrator must {REMEDY}", reason="GONE_BACK_IN_TIME")
+
+
+def require_not_gone_back(state: GatewayState) -> None:
+    """Raise `FailedPrecondition` if the gateway has gone back in time, so that a run may repeat a lost one."""
+    if state.coordinator.has_gone_back:
+        raise refuse_gone_back()
 
 
 async def require_no_open_entries(bank: str, state: ReadState) -> None:
@@ -118,6 +130,7 @@ async def read_recalls(bank: str, state: ReadState) -> dict[str, BankTransfer]:
 
 async def require_plannable(bank: str, planned_at_us: int, state: GatewayState) -> Coverage | None:
     """Raise `FailedPrecondition` if no run that is planned at this time may start. Return its evidence."""
+    require_not_gone_back(state)
     await require_no_open_entries(bank, state)
     await require_no_open_corrections(bank, state)
     coverage = await read_coverage(bank, planned_at_us, state)

@@ -78,7 +78,8 @@ async def list_evidence(engine: PaymentEngine, bank: str, planned_at_us: int) ->
     if coverage := await engine.query(partial(read_coverage, bank, planned_at_us)):
         response.statements.CopyFrom(pb.StatementCoverage(**coverage._asdict()))
     missing_through = coverage.required_date if coverage and not coverage.is_current else ""
-    response.is_stopped = bool(entries or response.corrections or missing_through)
+    response.has_gone_back = engine.coordinator.has_gone_back
+    response.is_stopped = bool(response.has_gone_back or entries or response.corrections or missing_through)
     if review := await engine.query(partial(read_review, bank)):
         found = pb.RecoveryReview(
             history_ends_at=timestamp_to_proto(review.ends_at_us),

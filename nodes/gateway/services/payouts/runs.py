@@ -29,7 +29,7 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
-from nodes.gateway.services.payout_evidence.stops import require_startable
+from nodes.gateway.services.payout_evidence.stops import require_not_gone_back, require_startable
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run
 from nodes.gateway.services.payouts.takings import find_owed, payout_lock
@@ -70,6 +70,7 @@ async def start_run(
 
     async def mark_started(state: GatewayState) -> PayoutRun:
         _require_records(state)
+        require_not_gone_back(state)
         if not (run := await check_plan(run_id, state)).started_at_us:
             await require_startable(run, confirmation, state)
             run = replace(run, started_at_us=clock.now_us(), started_by=actor)

@@ -20,6 +20,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.payout_evidence.stops import refuse_gone_back
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import FailedPrecondition, Unavailable
 from nodes.storage.commit_log import NO_SERIAL
@@ -62,7 +63,7 @@ class Witness:
                     note = json.encode(Stop(mark.timeline, request.agreed_at.ToMicroseconds())).decode()
                     await store.commit(GatewayChanges(registry=RegistryWrites(notes={STOP_NOTE: note})))
                     state.coordinator.has_gone_back = True
-                raise _gone_back()
+                raise refuse_gone_back()
             self._is_confirmed = request.is_owner
             return await _read_digest(store, position.timeline, request.serial)
 
@@ -86,7 +87,7 @@ class Witness:
     def require_not_stopped(self) -> None:
         """Raise `FailedPrecondition` if the gateway has gone back in time."""
         if self._engine.coordinator.has_gone_back:
-            raise _gone_back()
+            raise refuse_gone_back()
 
     def require_released(self, run: PayoutRun) -> None:
         """Raise `RpcError` unless the file or the spreadsheet of a sealed run may leave the gateway."""
@@ -107,10 +108,6 @@ class Witness:
         if self._engine.coordinator.has_gone_back:
             text = f"it takes no payment and releases no payout file, because {GONE_BACK}: {REMEDY}"
             yield NodeWarning(WarningCode.GONE_BACK_IN_TIME, text)
-
-
-def _gone_back() -> FailedPrecondition:
-    return FailedPrecondition(GONE_BACK, advice=f"the administrator must {REMEDY}", reason="GONE_BACK_IN_TIME")
 
 
 async def _lacks(store: GatewayStore, position: LogPosition, mark: Mark) -> bool:

@@ -76,6 +76,16 @@ async def test_nothing_from_the_day_of_a_recovery_unlocks_a_run_on_that_day(trea
     assert await reason_of(treasury.start(planned, recovery_confirmation=confirmation)) == STOPPED
 
 
+async def test_a_gateway_that_has_gone_back_says_so_and_starts_no_run(treasury):
+    planned = await treasury.plan()
+    treasury.engine.coordinator.has_gone_back = True
+    found = await treasury.evidence()
+    assert (found.is_stopped, found.has_gone_back) == (True, True)
+    assert await reason_of(treasury.plan()) == "GONE_BACK_IN_TIME"
+    assert await reason_of(treasury.start(planned)) == "GONE_BACK_IN_TIME"
+    assert (await treasury.call("GetPayoutRun", run_id=planned)).run.state == pb.PAYOUT_RUN_STATE_PLANNED
+
+
 @pytest.mark.parametrize("has_recovered", [False, True])
 async def test_a_quiet_account_needs_the_typed_balance_and_the_approver_is_told(treasury, has_recovered):
     await treasury.upload(treasury.credit(23, days_ago=5), days_ago=5)
