@@ -3,6 +3,7 @@
 import re
 from collections import defaultdict
 
+from interbank.names import split_account
 from interbank.sanitize import quote
 from interbank.typed_amounts import read_amount
 from interbank.v1 import payout_pb2 as pb
@@ -65,8 +66,8 @@ def list_charged(found: pb.GetPayoutEvidenceResponse) -> list[pb.Payout]:
 def parse_part(text: str, currency: str) -> pb.DebitPart:
     """Read an account and an amount, such as ``cafe@UNI=150`` or ``cafe@UNI 150``. Raises `ValueError`."""
     found = re.fullmatch(r"([^\s=;]+)[\s=;]+(\S.*)", text.strip())
-    if not found:
-        raise ValueError(f"{quote(text.strip())} must be an account and an amount, as in cafe@BANK=150")
+    if not found or not split_account(found[1]):
+        raise ValueError(f"{quote(text.strip())} must have the form ACCOUNT@BANK=AMOUNT, as in cafe@UNI=150")
     try:
         return pb.DebitPart(account=found[1], amount_minor=read_amount(found[2], currency))
     except ValueError as error:

@@ -89,7 +89,7 @@ def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
 @click.option(
     "--take-back",
     "part",
-    metavar="ACCOUNT=AMOUNT",
+    metavar="ACCOUNT@BANK=AMOUNT",
     help="For one entry, take this amount back from this account, as far as it is available.",
 )
 @click.option("--keep-payouts", is_flag=True, help="Take nothing back from any balance or payout.")
@@ -232,7 +232,7 @@ def confirm_correction(*, correction_id: str, reason: str, actor: str, output: s
     "--withdraw",
     "parts",
     multiple=True,
-    metavar="ACCOUNT=AMOUNT",
+    metavar="ACCOUNT@BANK=AMOUNT",
     help="Withdraw what the debits have paid to this account's owner. It can be repeated.",
 )
 @click.option(
@@ -290,6 +290,9 @@ def resolve_debits(
     config = load_config(folder.config)
     try:
         withdrawals = [parse_part(part, config.currency) for part in parts]
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--withdraw") from None
+    try:
         loss_minor = parse_loss(loss, config.currency)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
