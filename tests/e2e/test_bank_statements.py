@@ -152,7 +152,7 @@ def test_overlapping_statements_credit_each_transfer_once_and_staff_assign_the_r
         bank.top_up("m1", "20.00", 2),
         bank.transfer("lunch money", "7.00", 2),
     ]
-    ignored = [bank.top_up("m3", "-5.00", 2), bank.top_up("m3", "6.00", 2).replace("BOOK", "PDNG")]
+    ignored = [bank.transfer("account fee", "-5.00", 2), bank.top_up("m3", "6.00", 2).replace("BOOK", "PDNG")]
     form = preview(olga, bank.file(*monday, *ignored))
     expect(form.locator("summary")).to_contain_text(["€40.00 in 2", "€7.00 in 1", "2"])
     form.locator("#earlier-cash summary").click()

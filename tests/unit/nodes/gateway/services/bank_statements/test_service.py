@@ -71,6 +71,7 @@ async def test_only_booked_credits_in_the_currency_are_credited(office):
         (transfer("nobody", account="bob@HDFC"), "account"),
         (transfer(text=reference_of("alice@ICICI"), account="alice@ICICI"), "account"),
         (transfer(is_credit=False, text="fee", account="alice@HDFC"), "account"),
+        (transfer(is_credit=False, account="bob@HDFC"), "account"),
         (transfer(booking_date="20270105"), "booking_date"),
         (transfer(booking_date=""), "booking_date"),
         (transfer(amount_minor=-1), "amount_minor"),
@@ -82,6 +83,13 @@ async def test_a_statement_with_a_bad_entry_changes_nothing(office, entry, field
     refused = await refusal(office.call("ImportStatement", statement=statement, actor="dave"))
     assert refused == f"INVALID_ARGUMENT statement.entries[1].{field}"
     assert (office.bank.gains(), await office.rows()) == ([0, 0], [])
+
+
+async def test_a_possible_recall_credits_nothing_although_the_request_names_its_member(office):
+    statement = office.whole(transfer(is_credit=False, account="alice@HDFC"))
+    await office.call("ImportStatement", statement=statement, actor="dave")
+    assert [found.state for found in await office.unmatched()] == [State.POSSIBLE_RECALL]
+    assert office.bank.gains() == [0, 0]
 
 
 @pytest.mark.parametrize("iban", ["", "NL91ABNA0417164300"])
