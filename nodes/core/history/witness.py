@@ -20,8 +20,8 @@ GONE_BACK = (
     "the off-site repository has records that the gateway's database lacks, as after the restore of a snapshot"
 )
 REMEDY = (
-    "run `cluster down`, and then either `cluster recover --from-repository`, which brings those records back, or"
-    " `cluster recover --keep-local`, which gives them up"
+    "stop the cluster (in a local cluster, with `cluster down`), and run either `cluster recover"
+    " --from-repository`, which brings those records back, or `cluster recover --keep-local`, which gives them up"
 )
 
 
