@@ -58,15 +58,30 @@ def read_format(code: str, value: float) -> Look | None:
 
 
 @lru_cache(maxsize=256)
-def _read_sections(code: str) -> list[tuple[re.Match[str] | None, Look | None]]:
+def changes_text(code: str) -> bool:
+    """Return whether the format ``code`` may hide a text, or show more than that text and padding."""
+    if len(code) > _CODE_LENGTH_MAX:
+        return True
+    sections = _split_sections(code)
+    is_for_text = len(sections) > 3 or "@" in sections[-1]
+    return is_for_text and _read_section(sections[-1]) != Look(None, "")
+
+
+def _split_sections(code: str) -> list[list[str]]:
     sections: list[list[str]] = [[]]
     for part in _TOKEN.findall(code or "General"):
         if part == ";":
             sections.append([])
         else:
             sections[-1].append(part)
+    return sections
+
+
+@lru_cache(maxsize=256)
+def _read_sections(code: str) -> list[tuple[re.Match[str] | None, Look | None]]:
     return [
-        (next(filter(None, map(_CONDITION.fullmatch, tokens)), None), _read_section(tokens)) for tokens in sections
+        (next(filter(None, map(_CONDITION.fullmatch, tokens)), None), _read_section(tokens))
+        for tokens in _split_sections(code)
     ]
 
 

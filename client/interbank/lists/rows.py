@@ -76,6 +76,10 @@ class TypedCell(str):
         return cell
 
 
+class MaskedText(TypedCell):
+    """A text that its format hides or adds to. It is no amount, but counts as stored in any other column."""
+
+
 class ListError(ValueError):
     """A list cannot be read at all. ``unknown_columns`` are the titles that the user may choose to ignore."""
 

@@ -6,6 +6,8 @@ a formula without a value for an empty cell, and it tells nothing about formats 
 
 from interbank.lists.rows import HEAD_ROWS_MAX, Area, ListError, name_cell, too_many_rows
 
+WIDTH_MIN, HEIGHT_MIN_PT = 1, 3
+"""A narrower column, in characters, or a lower row has been dragged shut."""
 _SHEETS_MAX = 20
 _COLUMNS_MAX = 16_384
 
@@ -15,7 +17,7 @@ class Survey:
 
     def __init__(self, rows_max: int) -> None:
         self.formats: dict[tuple[int, int], str] = {}
-        """The code of each number's format, by its row and its column."""
+        """The code of each number's format, and of each format that changes a text, by the row and the column."""
         self.merged: dict[str, list[Area]] = {}
         """The merged cells of each sheet of an .ods file, for which the library does not report them."""
         self._sheets: set[object] = set()

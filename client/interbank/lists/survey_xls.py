@@ -4,12 +4,13 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from struct import unpack, unpack_from
 
-from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN
-from interbank.lists.survey import Survey, missing_value, password_needed, unknown_format
+from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN, changes_text
+from interbank.lists.survey import HEIGHT_MIN_PT, WIDTH_MIN, Survey, missing_value, password_needed, unknown_format
 
 _BEGIN, _PASSWORD, _FORMAT, _STYLE, _DIMENSIONS, _SEVERAL_NUMBERS = 0x809, 0x2F, 0x41E, 0xE0, 0x200, 0xBD
 _FORMULA, _NUMBERS, _OTHER_VALUES = 0x6, (0x203, 0x27E), (0xFD, 0x204, 0xD6, 0x205)
 _LAST_CALCULATION, _ROW, _IS_HIDDEN, _COLUMNS, _SHEET = 0x1C1, 0x208, 0x20, 0x7D, 0x85
+_HAS_OWN_HEIGHT, _UNITS_PER_POINT, _UNITS_PER_CHARACTER = 0x40, 20, 256
 _SHEET_CELLS_MAX = 65_536 * 257
 _LAST_SECTOR = 0xFFFFFFFA
 _SMALL_STREAM_BYTES, _SMALL_SECTOR_BYTES, _ENTRY_BYTES = 4096, 64, 128
@@ -41,7 +42,7 @@ class _Book:
         row, column, style = unpack_from("<3H", data)
         add_cell = partial(self._survey.add_cell, row + 1, is_hidden=row in self._hidden_rows)
         if kind in _OTHER_VALUES:
-            add_cell(column + 1)
+            add_cell(column + 1, code if changes_text(code := self._formats[style]) else "")
         elif kind == _SEVERAL_NUMBERS:
             for number, offset in enumerate(range(4, len(data) - 2, 6), column + 1):
                 add_cell(number, self._formats[unpack_from("<H", data, offset)[0]])
@@ -58,11 +59,11 @@ class _Book:
             self._codes[unpack_from("<H", data)[0]] = data[5:].decode("utf-16-le" if data[4] & 1 else "latin-1")
         elif kind == _STYLE:
             self._formats.append(self._codes.get(unpack_from("<H", data, 2)[0], UNKNOWN))
-        elif kind == _ROW and data[12] & _IS_HIDDEN:
+        elif kind == _ROW and _is_row_hidden(data):
             self._hidden_rows.add(unpack_from("<H", data)[0])
         elif kind == _COLUMNS:
             first, last, width, _, flags = unpack_from("<5H", data)
-            if flags & 1 or not width:
+            if flags & 1 or width < WIDTH_MIN * _UNITS_PER_CHARACTER:
                 self._survey.hide_columns(first + 1, last + 1)
         elif kind == _SHEET:
             self._survey.list_sheet(data[:4])
@@ -77,6 +78,11 @@ class _Book:
             self._hidden_rows.clear()
         elif kind == _PASSWORD:
             raise password_needed()
+
+
+def _is_row_hidden(data: bytes) -> bool:
+    is_low = unpack_from("<H", data, 6)[0] < HEIGHT_MIN_PT * _UNITS_PER_POINT
+    return bool(data[12] & _IS_HIDDEN or (is_low and data[12] & _HAS_OWN_HEIGHT))
 
 
 def _records(stream: bytes) -> Iterator[tuple[int, bytes]]:

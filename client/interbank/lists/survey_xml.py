@@ -7,9 +7,9 @@ from functools import lru_cache
 from xml.parsers import expat
 from zipfile import ZipFile, ZipInfo
 
-from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN, infer_code
+from interbank.lists.number_formats import BUILT_IN_CODES, UNKNOWN, changes_text, infer_code
 from interbank.lists.rows import Area, ListError, name_cell
-from interbank.lists.survey import Survey, missing_value, password_needed, unknown_format
+from interbank.lists.survey import HEIGHT_MIN_PT, WIDTH_MIN, Survey, missing_value, password_needed, unknown_format
 from interbank.sanitize import quote
 
 _Attributes = dict[str, str]
@@ -17,8 +17,10 @@ _COMMENT = "office:annotation"
 _ATTACHMENTS = _COMMENT, "draw:", "dr3d:"
 _DEPTH_MAX = 100
 """A parser needs memory for each open element. Spreadsheets nest about ten."""
-_LEGIBLE_MIN = {"width": 1, "ht": 3}
-"""A narrower column, in characters, or a lower row, in points, has been dragged shut."""
+_LEGIBLE_MIN = {"width": WIDTH_MIN, "ht": HEIGHT_MIN_PT}
+_LEGIBLE_MIN_PT = {"style:column-width": 5 * WIDTH_MIN, "style:row-height": HEIGHT_MIN_PT}
+"""The same for an .ods file. A character is about five points wide."""
+_POINTS = {"pt": 1, "mm": 72 / 25.4, "cm": 72 / 2.54, "in": 72}
 
 
 def survey_archive(content: bytes, survey: Survey) -> None:
@@ -181,7 +183,8 @@ class _XlsxSheet:
             if not is_stored or (value in ("", "0") and not self._book.is_calculated):
                 raise missing_value(self._row, self._column)
         if self._has_value:
-            number_format = self._formats.get(self._cell.get("s", "0"), "") if kind == "n" else ""
+            code = self._formats.get(self._cell.get("s", "0"), "")
+            number_format = code if kind == "n" or changes_text(code) else ""
             self._survey.add_cell(
                 self._row, self._column, number_format, is_filled=bool(value), is_hidden=self._is_hidden
             )
@@ -219,6 +222,7 @@ class _OdsSheets:
         """The comments and the drawings in which the parser is. Their text is not the cell's."""
         self._has_text_box = False
         self._merged: list[Area] = []
+        self._style, self._shut_styles = "", set[str]()
 
     def start(self, tag: str, attributes: _Attributes) -> None:
         if tag.startswith(_ATTACHMENTS):
@@ -232,9 +236,14 @@ class _OdsSheets:
             self._columns = _following(self._columns, attributes.get("table:number-columns-repeated", "1"))
         elif tag.startswith("table:table"):
             self._start_table_part(tag, attributes)
+        elif tag == "style:style":
+            self._style = attributes.get("style:name", "")
+        elif tag.startswith("style:table-") and _is_shut(attributes):
+            self._shut_styles.add(self._style)
 
     def _start_table_part(self, tag: str, attributes: _Attributes) -> None:
         is_hidden = attributes.get("table:visibility", "visible") != "visible"
+        is_hidden |= attributes.get("table:style-name") in self._shut_styles
         if tag == "table:table-row":
             self._rows = _following(self._rows, attributes.get("table:number-rows-repeated", "1"))
             self._columns, self._is_hidden = range(1, 1), is_hidden
@@ -293,13 +302,21 @@ class _OdsSheets:
             number_format = "0%"
         elif value and shown != value and (shown or self._has_paragraph or "calcext:value-type" in cell):
             number_format = infer_code(shown, float(value))  # Only a program leaves out what a number looks like.
+        elif kind == "string" and (self._has_paragraph or "calcext:value-type" in cell):
+            is_shown = "".join(cell.get("office:string-value", shown).split()) == "".join(shown.split())
+            number_format = "" if is_shown else ";;;"
         self._survey.add_cell(self._rows[-1], self._columns[-1], is_filled=False)  # the far corner of a repetition
         self._count_text(len(shown) + len(cell.get("office:string-value", "")))
-        self._filled.append((self._columns, number_format, bool(shown or value)))
+        self._filled.append((self._columns, number_format, bool(shown or value or number_format)))
 
     def _count_text(self, length: int) -> None:
         self._text_length += length * len(self._rows) * len(self._columns)
         self._survey.check_size(self._text_length)
+
+
+def _is_shut(properties: _Attributes) -> bool:
+    sizes = ((properties.get(name, ""), least) for name, least in _LEGIBLE_MIN_PT.items())
+    return any(size[-2:] in _POINTS and float(size[:-2]) * _POINTS[size[-2:]] < least for size, least in sizes)
 
 
 def _following(previous: range, count: str) -> range:

@@ -13,6 +13,7 @@ from interbank.lists.rows import (
     Choices,
     Layout,
     ListError,
+    MaskedText,
     Row,
     TypedCell,
     WrongLength,
@@ -216,6 +217,8 @@ def read_rows(content: bytes, layout: Layout, choices: Choices) -> tuple[str, It
 
 def _require_text(cell: str, title: str) -> str:
     """Refuse a cell that may differ from what its author typed, because rows are recognized by their texts."""
+    if isinstance(cell, MaskedText):
+        cell = str(cell)
     if isinstance(cell, TypedCell):
         raise ValueError(
             f"the {title} {quote(cell)} in the cell {cell.place} is {cell.kind}: format its column as text, and"

@@ -18,8 +18,8 @@ from python_calamine import (
     SheetVisibleEnum,
 )
 
-from interbank.lists.number_formats import read_format
-from interbank.lists.rows import Area, ListError, Row, TypedCell, name_cell
+from interbank.lists.number_formats import changes_text, read_format
+from interbank.lists.rows import Area, ListError, MaskedText, Row, TypedCell, name_cell
 from interbank.lists.survey import Survey, unknown_format
 from interbank.lists.survey_xls import survey_xls
 from interbank.lists.survey_xml import survey_archive
@@ -87,16 +87,17 @@ def _read_sheet(sheet: CalamineSheet, survey: Survey) -> list[Row]:
     rows = []
     grid: Sequence[Sequence[object]] = sheet.to_python(skip_empty_area=False, preserve_errors=True)
     for line, values in enumerate(grid, 1):
-        cells = [
-            value.strip() if isinstance(value, str) else _to_text(value, line, column, survey)
-            for column, value in enumerate(values, 1)
-        ]
+        cells = [_to_text(value, line, column, survey) for column, value in enumerate(values, 1)]
         if any(cells):
             rows.append(Row(line, cells))
     return rows
 
 
 def _to_text(value: object, line: int, column: int, survey: Survey) -> str:
+    if isinstance(value, str):
+        if (text := value.strip()) and changes_text(survey.formats.get((line, column), "")):
+            return MaskedText(text, name_cell(line, column), "text in a special format")
+        return text
     place = name_cell(line, column)
     if isinstance(value, CellError):
         raise ListError(line, f"the cell {place} has the error {quote(value.value)}: correct it")

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
+from struct import pack, pack_into
 from zipfile import ZIP_DEFLATED, ZipFile
 
 import openpyxl
@@ -158,6 +159,37 @@ def test_an_amount_that_is_shown_as_another_is_refused_with_its_cell(code, value
             read(content)
 
 
+def stored_text(code, shown):
+    """Return workbooks whose amount is the text 12.50."""
+    cell = ods_cell(shown, more='office:string-value="12.50"')
+    return formatted(code, "12.50"), ods(HEADER, ["a", cell])
+
+
+@pytest.mark.parametrize("code", ["@", "0", "mm-dd-yy", 'General" €"', "0;-0;;@", "_-* 0_-;-0;0;_-@_-"])
+def test_an_amount_may_be_text_that_its_format_leaves_alone(code):
+    for content in stored_text(code, " 12.50 "):
+        assert read(content) == [(2, "a", 1250)]
+
+
+@pytest.mark.parametrize(
+    ("code", "shown"), [(";;;", ""), ('0;0;0;"1"', "1"), ("\\-@", "-12.50"), ('0;@" ct"', "12.50 ct")]
+)
+def test_an_amount_that_is_text_is_refused_if_its_format_shows_another(code, shown):
+    for content in stored_text(code, shown):
+        with pytest.raises(ValueError, match="cell B2"):
+            read(content)
+
+
+def test_the_format_of_a_text_counts_in_an_xls_file_too_but_only_for_an_amount():
+    content = saved("payments.xls").replace(b"\7\0\0General", b'\7\0\0;;;"12"')
+    layout = Layout(("payer", "memo"), ("payee",), 9, "memo")  # The memo stands in for an amount that is text.
+    table = Table(content, layout, Choices(ignored=["amount", "end_to_end_id"]))
+    values = table.match(next(iter(table)))
+    assert (values["payer"], type(values["payer"])) == ("alice@HDFC", str)
+    with pytest.raises(ValueError, match="cell D4"):
+        table.amounts.read(4, values["memo"], "EUR")
+
+
 def test_an_xls_file_pays_only_what_it_shows():
     assert read_amounts(saved("xlwt/formats.xls")) == {"number": [810, 125_050], "other": [None] * 5}
 
@@ -266,6 +298,17 @@ def with_sheets(count):
     return edited(xlsx(HEADER, ["a", 1]), "xl/workbook.xml", b"</sheets>", f"{entries}</sheets>".encode())
 
 
+def shut_xls(record, offset, *values):
+    """Overwrite some fields of the record that begins with these bytes."""
+    content = bytearray(saved("francs.xls"))
+    pack_into(f"<{len(values)}H", content, content.index(pack(f"<{len(record)}H", *record)) + 4 + offset, *values)
+    return bytes(content)
+
+
+def shut_ods(old, new):
+    return edited(saved("francs.ods"), "content.xml", old, new)
+
+
 REFUSALS = {
     "merged over members": (lambda: merged("B2:B4", HEADER, ["a", 10], ["b"], ["c"]), "B2:B4 are merged"),
     "merged over a value": (lambda: merged("B2:B3", HEADER, ["a", 10], ["b", 200]), "B2:B3 are merged"),
@@ -288,6 +331,10 @@ REFUSALS = {
         lambda: changed(lambda sheet: setattr(sheet.row_dimensions[2], "height", 0.75), HEADER, ["a", 1]),
         "row 2 is hidden",
     ),
+    "column dragged shut in xls": (lambda: shut_xls((0x7D, 12, 0), 4, 36), "A1 is hidden"),
+    "row dragged shut in xls": (lambda: shut_xls((0x208, 16, 1), 6, 15, 0, 0, 0x140), "row 2 is hidden"),
+    "column dragged shut in ods": (lambda: shut_ods(b"0.8299in", b"0.049cm"), "A1 is hidden"),
+    "row dragged shut in ods": (lambda: shut_ods(b"0.2083in", b"0.0102in"), "row 1 is hidden"),
     "conditional number format": (lambda: with_rule(NumberFormat(164, '0"."00')), "B2:B9"),
     "hidden column in xls": (lambda: saved("xlwt/hidden.xls"), "B1 is hidden"),
     "hidden column in ods": (lambda: ods(HEADER, ["a", "1"], columns=COLUMN + HIDDEN_COLUMN), "B1 is hidden"),
