@@ -17,6 +17,12 @@ from orchestrator.output.errors import DECLINED
 if TYPE_CHECKING:
     from orchestrator.admin.client import AdminClient
 
+_STATED_FIELDS = {
+    "take_back_account": "the account",
+    "take_back_minor": "the amount",
+    "keep_payouts": "--keep-payouts",
+}
+"""The user's words for the fields that the gateway can refuse because of --take-back."""
 _reason_option = click.option(
     "--reason", required=True, help="Why you resolve the entries. It is recorded permanently."
 )
@@ -119,6 +125,7 @@ def dismiss(
       cluster payout dismiss ENTRY --take-back m4821@UNI=190 --reason "Recalled, less the fee"
       cluster payout dismiss ENTRY --keep-payouts --reason "Already withdrawn"
     """
+    from interbank import InvalidArgument
     from interbank.deadlines import deadlines
     from interbank.money import format_money
     from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransferRequest, ResolveTransfersRequest
@@ -139,7 +146,13 @@ def dismiss(
         if stated:
             one = ResolveTransferRequest(id=chosen[0].id, reason=reason, actor=actor, keep_payouts=keep_payouts)
             one.take_back_account, one.take_back_minor = stated.account, stated.amount_minor
-            taken_minor = confirm(lambda: gateway.call(one, deadlines.slow_call_s)).taken_back_minor
+            try:
+                taken_minor = confirm(lambda: gateway.call(one, deadlines.slow_call_s)).taken_back_minor
+            except InvalidArgument as error:
+                for field, rule in error.violations:
+                    if subject := _STATED_FIELDS.get(field):
+                        raise click.BadParameter(f"{subject} {rule}", param_hint="--take-back") from None
+                raise
         else:
             several = ResolveTransfersRequest(
                 transfers=chosen, reason=reason, actor=actor, keep_payouts=keep_payouts
