@@ -204,6 +204,7 @@ class RegisterFileRequest(_message.Message):
         looks them up in an index, instead of reading all of the user's payments. It does not if many of them are
         numbers. A number also matches an earlier ID with leading zeros or a final `.0`. An ID such as `2027-01`
         and one that a spreadsheet has saved as a date, such as `Jan 27`, match if the payment is recent.
+        So do IDs that differ only in case.
         """
 
     @_builtins.property

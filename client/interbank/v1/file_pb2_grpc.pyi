@@ -59,6 +59,7 @@ class FileServiceStub:
 
     For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
     repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
+    If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
     The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
     rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
@@ -102,6 +103,7 @@ class FileServiceAsyncStub(FileServiceStub):
 
     For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
     repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
+    If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
     The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
     rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
@@ -154,6 +156,7 @@ class FileServiceServicer(metaclass=_abc_1.ABCMeta):
 
         For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
         repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
+        If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
         The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
         rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail

@@ -4,8 +4,8 @@ A row *repeats* a payment of its user that has the same payee and amount, if one
 
     the payment is   and
     ---------------  ----------------------------------------------------------------------------------------
-    recent           one of the two has no end-to-end ID, or both have the same, or a spreadsheet may have
-                     turned one into the other, as `2027-01` into `Jan 27`
+    recent           one of the two has no end-to-end ID, or both have the same in any case of letters, or a
+                     spreadsheet may have turned one into the other, as `2027-01` into `Jan 27`
     recent           has the same memo, and was not made before the row's execution date, because a program
                      that exports a pain.001 file again may give every row a new ID
     of any age       has the same end-to-end ID and the same memo
@@ -76,6 +76,7 @@ class RowCheck:
         self._digests = set(request.payment_hashes) - {0}
         self._typed_dates = [*filter(_TYPED_DATE.fullmatch, request.end_to_end_ids)]
         self._saved_dates = [*filter(_is_saved_date, request.end_to_end_ids)]
+        self._by_folded_id = {text.casefold(): text for text in request.end_to_end_ids}
 
     async def look_in_flight(self) -> tuple[bool, int]:
         """Return whether an unpaid row may repeat a payment in flight, and the newest decision at that moment."""
@@ -146,13 +147,19 @@ class RowCheck:
             yield from (("any", transfer, 0), ("memo", transfer, memo))
             if not has_id:
                 yield "no id", transfer, 0
-            for text in self._list_conversions(payment.end_to_end_id):
-                yield "id", hash_payment(payee, payment.amount_minor, text), 0
+            for text in (*self._list_cases(payment.end_to_end_id), *self._list_conversions(payment.end_to_end_id)):
+                if (digest := hash_payment(payee, payment.amount_minor, text)) in self._digests:
+                    yield "id", digest, 0
         for spelling in _spellings(payment.end_to_end_id, _PADDED_DIGITS_MAX) if has_id else ():
             if (digest := hash_payment(payee, payment.amount_minor, spelling)) in self._digests:
                 yield "id and memo", digest, memo
                 if is_recent:
                     yield "id", digest, 0
+
+    def _list_cases(self, end_to_end_id: str) -> set[str]:
+        """Return how the file may write an ID in another case. A large file sends only the hashes of its IDs."""
+        named = self._by_folded_id.get(end_to_end_id.casefold(), end_to_end_id)
+        return {named, end_to_end_id.upper(), end_to_end_id.lower()} - {end_to_end_id}
 
     def _list_conversions(self, end_to_end_id: str) -> list[str]:
         """Return the file's IDs that a spreadsheet may have made of an ID, or that it may have turned into it."""

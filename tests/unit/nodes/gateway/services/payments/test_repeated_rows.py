@@ -35,11 +35,11 @@ def to_csv(rows):
     return "\n".join(["payer,payee,amount,end_to_end_id,memo", *lines]).encode()
 
 
-async def submit(services, name, rows, *, stop_after=None, outage=None, meanwhile=None, **options):
+async def submit(services, name, rows, *, stop_after=None, outage=None, meanwhile=None, waiting=None, **options):
     """Pay a file of alice. Return the amounts that this run has paid, or why it has paid nothing.
 
     The bank is down for the first attempt if ``outage`` is given, which is then awaited. ``meanwhile`` is awaited
-    after the first batch.
+    after the first batch. ``waiting`` is awaited when the file has to wait, and the call is then retried.
     """
     session, paid = await services.log_in("alice"), []
 
@@ -47,6 +47,9 @@ async def submit(services, name, rows, *, stop_after=None, outage=None, meanwhil
         try:
             return await services.call(session, method, **fields_of(request))
         except RpcError as error:
+            if error.code.name == "UNAVAILABLE" and waiting:
+                await waiting()
+                raise Unavailable(error.message) from None
             if error.code.name == "UNAVAILABLE":
                 raise TimeoutError from None  # A client would retry until then.
             raise FailedPrecondition(error.message, error.violations) from None
@@ -126,6 +129,13 @@ async def test_a_row_is_not_paid_again_after_a_spreadsheet_has_read_its_id_as_a_
     assert await submit(services, "b", [f"bob@HDFC,10.00,{second}", "bob@HDFC,1,Z"]) == {"refused": [2]}
 
 
+@pytest.mark.usefixtures("any_size")
+@pytest.mark.parametrize("second", ["PAY-BOB", "pay-bob"])
+async def test_a_row_is_not_paid_again_after_the_case_of_its_id_has_changed(services, second):
+    await submit(services, "a", ["bob@HDFC,10,Pay-Bob"])
+    assert await submit(services, "b", [f"bob@HDFC,10,{second}"]) == REFUSED
+
+
 @pytest.mark.parametrize(
     ("first", "second", "hours", "result"),
     [
@@ -140,6 +150,8 @@ async def test_a_row_is_not_paid_again_after_a_spreadsheet_has_read_its_id_as_a_
         ("S-1,December", "S-1,Salary", 73, REFUSED),
         ("S-1,December", "S-1,January", 121, PAID),
         ("S-1,Salary 12", "S-1,SALARY  12", 24 * 800, REFUSED),
+        ("Pay-Bob,Salary", "pay-Bob,Salary", 73, REFUSED),
+        ("pay-bob,Wages", "PAY-BOB,Wages", 121, PAID),
         ("007,", "7,", 24 * 800, REFUSED),
         ("2027-01,Salary", "Jan 27,Salary", 73, REFUSED),
         ("2027-01-29,Salary", "29.01.2027,Salary", 0, REFUSED),
@@ -230,6 +242,19 @@ async def test_a_file_that_has_waited_for_a_bank_is_checked_again(services, wait
         assert await submit(services, "b", CORRECTED) == second
 
     assert await submit(services, "a", SALARIES, outage=outage) == first
+
+
+@pytest.mark.parametrize(("rows", "result"), [(SALARIES[:1], REFUSED), (["bob@HDFC,1,X"], [10, 20, 30])])
+async def test_the_first_part_is_checked_again_once_a_later_one_has_waited(
+    services, wait, monkeypatch, rows, result
+):
+    async def waiting():
+        assert await submit(services, "c", rows)
+        wait(FILE_LEASE_S)
+
+    monkeypatch.setattr(file_payer, "FILE_ROWS_MAX", 2)
+    assert await submit(services, "b", SALARIES[2:], stop_after=0) == []
+    assert await submit(services, "a", SALARIES, waiting=waiting) == result
 
 
 @pytest.mark.usefixtures("any_size")
