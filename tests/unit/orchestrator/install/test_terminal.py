@@ -81,9 +81,12 @@ def test_prompts_are_answered_a_password_is_hidden_and_the_modes_come_back(termi
 def test_a_full_screen_command_gets_single_keys_and_the_windows_new_size(terminal):
     terminal.start("""
 import os, signal, tty
-signal.signal(signal.SIGWINCH, lambda *_: os.write(1, b"width %d" % os.get_terminal_size().columns))
+# A handler would not run if the signal arrived just before the read began.
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
 tty.setraw(0)
 print("ready", flush=True)
+signal.sigwait([signal.SIGWINCH])
+print("width", os.get_terminal_size().columns, flush=True)
 print(os.read(0, 1))
 """)
     terminal.expect("ready")
