@@ -47,6 +47,8 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         # The later endings are recorded again, and the banks are told of the revocation again.
         Difference("transactions/{cancellation:late-request,revocation:alice@ICICI*}/epoch", another),
         Difference("transactions/termination:alice@ICICI*/{epoch,payment_id,transaction_id,*_at,*at_us}", another),
+        # The discarded records may have closed the open window, so its debts may have been billed.
+        Difference("windows/4/rebilled_debts", lambda old, new: not old and len(new) == 1),
     ],
     "recovery of a bank": [
         # The bank's entries get the times of the gateway's decisions, and do not say why the bank voted no.
