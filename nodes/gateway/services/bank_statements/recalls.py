@@ -332,7 +332,8 @@ def _check_claim(claim: Claim, funds_minor: int) -> None:
         elif state_of(payout) is PayoutState.PLANNED:
             remedy = "finish or abandon its run first"
         funds = format_money(funds_minor, claim.reversal.currency)
-        decision = f"take back at most the remaining {funds} (--take-back), or take nothing back (--keep-payouts)"
+        decision = f"take back at most the remaining {funds} (--take-back), or " if funds_minor else ""
+        decision += "take nothing back (--keep-payouts)"
         raise _refuse(
             claim.reversal,
             claim.account,
