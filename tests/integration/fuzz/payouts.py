@@ -1,5 +1,6 @@
 """Valid requests of PayoutService, and the records that they need."""
 
+from datetime import date
 from typing import Any
 
 from msgspec.structs import replace
@@ -7,10 +8,11 @@ from msgspec.structs import replace
 from nodes.common.clock import clock
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, new_payout_id
-from nodes.core.closed_loop.real_account import Correction
+from nodes.core.closed_loop.real_account import AccountCheck, Correction
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import save_bank_transfers, save_payouts
+from nodes.storage.gateway_tables import ACCOUNT_CHECK, save_bank_transfers, save_payouts, save_rows
+from tests.support.gateway.bank_statements import IBAN
 
 _PLANNED, _SEALED, _OWED = (new_payout_id(bytes([number]) * 12) for number in (1, 2, 3))
 _PAYEE = {"iban": "DE02120300000000202051", "holder": "Bob Roe", "bank": "HDFC"}
@@ -62,4 +64,5 @@ def make_records() -> GatewayChanges:
     debit = replace(debit, payout_reference="lost", payout_state=int(State.PAYOUT_MISMATCH))
     correction = Correction(_DEBIT, iban, "2027-01-05", 2, "lost", "priya")
     payouts = save_payouts([planned, paid, owed], [plan, sealed], [request])
-    return GatewayChanges(rows=[*payouts.rows, *save_bank_transfers([debit], (), [correction]).rows])
+    check = save_rows({ACCOUNT_CHECK: [AccountCheck(IBAN, date.max.isoformat(), "priya", False, 0)]})
+    return GatewayChanges(rows=[*payouts.rows, *check.rows, *save_bank_transfers([debit], (), [correction]).rows])

@@ -22,7 +22,7 @@ from nodes.gateway.fields import check_field, parse_actor
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payout_evidence.stops import refuse_gone_back
 from nodes.rpc.context import current_caller
-from nodes.rpc.errors import FailedPrecondition, Unavailable
+from nodes.rpc.errors import FailedPrecondition, Unavailable, invalid_fields
 from nodes.storage.commit_log import NO_SERIAL
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
@@ -49,6 +49,10 @@ class Witness:
         marks = [Mark(it.timeline, it.serial, it.entry, it.entry_hash, it.commit_digest) for it in request.marks]
         numbers = [request.serial, *(number for it in marks for number in (it.timeline, it.serial, it.entry))]
         check_field("marks", len(marks) <= 2 and max(numbers) < 2**63, "must be at most two marks of snapshots")
+        try:
+            agreed_at_us = request.agreed_at.ToMicroseconds()
+        except ValueError:
+            raise invalid_fields(("agreed_at", "must be a valid timestamp")) from None
         caller = current_caller()
 
         async def compare(state: GatewayState) -> bytes:
@@ -60,7 +64,7 @@ class Witness:
                     continue
                 if not sent.is_from_copy:
                     self._audit.record(caller, "stop_gone_back", timeline=mark.timeline, entry=mark.entry)
-                    note = json.encode(Stop(mark.timeline, request.agreed_at.ToMicroseconds())).decode()
+                    note = json.encode(Stop(mark.timeline, agreed_at_us)).decode()
                     await store.commit(GatewayChanges(registry=RegistryWrites(notes={STOP_NOTE: note})))
                     state.coordinator.has_gone_back = True
                 raise refuse_gone_back()
