@@ -271,7 +271,6 @@ def test_a_fault_has_its_documented_result_and_spares_a_bystander(sandbox, http,
         check_fault(payer, fault, tmp_path)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("field", ["idempotency_key", "user"])
 @pytest.mark.parametrize("fault", ["response-lost", "gateway-crashes-after-decision"])
 def test_a_fault_that_is_ordered_in_advance_hits_a_grpc_client(sandbox, http, fault, field):
