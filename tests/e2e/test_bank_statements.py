@@ -675,6 +675,7 @@ def test_every_page_takes_a_workbook_and_asks_for_an_encoding_and_about_a_furthe
         expect(olga.locator(".notice", has_text="phone")).to_be_visible()
 
 
+@pytest.mark.ci
 def test_staff_import_a_file_of_members_as_one_proposal(campus, operators):
     def upload(*rows):
         content = "\n".join(["name,bank,display_name,email,member_number,language", *rows]).encode()
