@@ -236,7 +236,11 @@ async def test_an_ended_session_is_renewed_once_for_all_callers(nodes):
 
 
 @pytest.mark.parametrize("keeps_client", [True, False])
-def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(nodes, caplog, keeps_client):
+def test_a_program_that_runs_an_event_loop_for_each_payment_logs_no_errors(
+    nodes, caplog, monkeypatch, keeps_client
+):
+    # gRPC gives no sign that its thread has finished a cancellation, which takes longer on a busy machine.
+    monkeypatch.setattr("interbank.batcher._CANCEL_GRACE_S", 0.25)
     kept = connect(nodes)
 
     async def pay():
