@@ -40,6 +40,10 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         Difference("users/{alice,bob}/sessions", 1),  # Only the observer's new session is left.
     ],
     "use of a backup": [Difference("api_keys/live-key/last_used_at", becomes=False)],
+    "possible loss of records": [
+        # Lost records may have closed the open window, so its debts may have been billed.
+        Difference("windows/4/rebilled_debts", lambda old, new: not old and len(new) == 1),
+    ],
     "restore of an older backup": [
         # The recovery has withdrawn the access of these users again.
         Difference("users/{alice,dave,heidi,judy}/changed_*", another),
@@ -47,8 +51,6 @@ KNOWN_DIFFERENCES: dict[str, list[Difference]] = {
         # The later endings are recorded again, and the banks are told of the revocation again.
         Difference("transactions/{cancellation:late-request,revocation:alice@ICICI*}/epoch", another),
         Difference("transactions/termination:alice@ICICI*/{epoch,payment_id,transaction_id,*_at,*at_us}", another),
-        # The discarded records may have closed the open window, so its debts may have been billed.
-        Difference("windows/4/rebilled_debts", lambda old, new: not old and len(new) == 1),
     ],
     "recovery of a bank": [
         # The bank's entries get the times of the gateway's decisions, and do not say why the bank voted no.

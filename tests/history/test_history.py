@@ -172,7 +172,13 @@ def restore_and_compare(cluster, confirmation):
     )
     start_and_resume_own_ledger(cluster)
     cluster.run("user", "passwd", "dave", *BY_EVE, stdin=SECOND_PASSWORD)
-    assert_unchanged(cluster, "recovery of the gateway", "use of a backup", "restore of an older backup")
+    assert_unchanged(
+        cluster,
+        "recovery of the gateway",
+        "use of a backup",
+        "possible loss of records",
+        "restore of an older backup",
+    )
 
 
 @on_both_stores
@@ -262,7 +268,7 @@ def test_the_history_survives_a_move_to_a_new_machine(cluster, tmp_path):
     shutil.move(tmp_path / "commit-log", cluster.folder)
     cluster.run(*recover)
     start_and_resume_own_ledger(cluster)
-    assert_unchanged(cluster, "recovery of the gateway", "use of a backup")
+    assert_unchanged(cluster, "recovery of the gateway", "use of a backup", "possible loss of records")
 
 
 @pytest.mark.parametrize("lost", ["the commit log", "the database"])
