@@ -19,7 +19,7 @@ or read it through `engine.PaymentEngine.read`.
 
 Each module or package imports only from those that follow it in this list:
 
-- `main` assembles the process.
+- `main` starts and stops the process, `components` builds its services, and `options` is its command line.
 - `services` contains the features, with one package for each subject.
 - `access` applies each change of the registry to the sessions, limits, bank connections and accounts.
 - `auth` determines who is calling, and what the caller must confirm.

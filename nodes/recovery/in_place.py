@@ -27,7 +27,8 @@ from nodes.common.location import LogLocation
 from nodes.common.lock import file_lock, is_held
 from nodes.core.process_names import GATEWAY
 from nodes.core.users.registry import RegistryChange
-from nodes.gateway.main import GatewayOptions, main
+from nodes.gateway.main import main
+from nodes.gateway.options import GatewayOptions
 from nodes.recovery.copies import set_aside
 from nodes.recovery.manifest import Backup, BackupError
 from nodes.recovery.options import RecoveryOptions

@@ -5,7 +5,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from nodes.gateway.main import Gateway, GatewayOptions, main
+from nodes.gateway.main import Gateway, main
+from nodes.gateway.options import GatewayOptions
 
 
 def parse(options):

@@ -14,8 +14,8 @@ from interbank.v1 import access_pb2, feed_pb2, feed_pb2_grpc, payment_pb2, payme
 from nodes.common.scheduling.read_schedule import Lane
 from nodes.common.scheduling.read_scheduler import LOOKUP, PAGE, ReadScheduler
 from nodes.common.tasks import cancel_all
-from nodes.gateway import main
 from nodes.gateway.batch import begin_epoch
+from nodes.gateway.components import SERVICES
 from nodes.rpc.context import Principal
 from nodes.rpc.errors import NotFound, Unauthenticated
 from nodes.rpc.interceptors.access_control import load_access_rules
@@ -202,7 +202,7 @@ async def test_building_a_response_is_charged_to_its_user(gateway, monkeypatch):
 
 def test_every_method_of_the_gateway_that_is_named_as_a_read_takes_turns_and_no_payment_does():
     services = ServiceRegistry()
-    for add in main._SERVICES:
+    for add in SERVICES:
         add(Mock(), services)
     methods = load_access_rules(services.names)
     named = set(filter(re.compile(r".*/(Get|List|Search|Read(?!mit)|Find|Watch|Trace|Match)").match, methods))
