@@ -10,7 +10,7 @@ from nodes.bank_history.dropped import DroppedSummary
 from nodes.core.history.records import LogPosition
 from nodes.core.history.witness import Choice
 from nodes.recovery.gateway import GatewayRecoveryResult
-from nodes.recovery.point_in_time import StepBack
+from nodes.recovery.point_in_time.effects import StepBack
 from nodes.recovery.survey import Step
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import Database, GatewayStore

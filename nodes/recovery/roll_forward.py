@@ -35,7 +35,6 @@ from nodes.core.users.registry import RegistryChange
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog
-from nodes.recovery import point_in_time
 from nodes.recovery.access import list_operators
 from nodes.recovery.copies import (
     OWN,
@@ -58,6 +57,8 @@ from nodes.recovery.gateway import (
 )
 from nodes.recovery.gone_back import read_stop
 from nodes.recovery.manifest import Backup, BackupError
+from nodes.recovery.point_in_time.history import choose_backup, copy_until, find_end, is_logged
+from nodes.recovery.point_in_time.step_back import find_step_back, step_back
 from nodes.recovery.replay import Heads
 from nodes.recovery.rescue import Rescue
 from nodes.recovery.result import RecoveryResult, Unstarted, find_unstarted, remember
@@ -104,7 +105,7 @@ class RecoveryOrder(GatewayRecovery, frozen=True, kw_only=True):
     backup_traces: Sequence[Path] = ()
     """The files and directories that show that the cluster has written a backup."""
     to_us: int | None = None
-    """The Unix time to go back to, or `point_in_time.END_OF_BACKUP`."""
+    """The Unix time to go back to, or `END_OF_BACKUP`."""
     remote_banks: Mapping[str, Callable[[], AbstractContextManager[NodeClient]]] = {}
     """A function that connects to each bank that runs on another host."""
     moves: Mapping[str, Database] = {}
@@ -181,7 +182,7 @@ async def recover_databases(
 
 
 async def _find_step_back(readable: Mapping[str, Database], heads: Heads) -> LogPosition | None:
-    if GATEWAY not in readable or not (position := await point_in_time.find_step_back(readable[GATEWAY])):
+    if GATEWAY not in readable or not (position := await find_step_back(readable[GATEWAY])):
         return None
     # If anything else has seen that timeline, the database is merely an old copy from before the start.
     seen = [(await read_ledger(bank, readable[bank])).timeline for bank in readable.keys() - {GATEWAY}]
@@ -402,20 +403,18 @@ class _Attempt:
         order, source = self._order, self._newest(GATEWAY)
         async with await source.open_gateway() as latest:
             logged = (await choose_start(None, self.backup, order.heads)).position.head
-            if not await point_in_time.is_logged(latest, logged):
+            if not await is_logged(latest, logged):
                 self._result.losses.append("The commit log lacks records, which an undo would therefore lose.")
-            backup = self.backup = await point_in_time.choose_backup(latest, order.backups, to_us)
-            end = await point_in_time.find_end(latest, backup, to_us)
+            backup = self.backup = await choose_backup(latest, order.backups, to_us)
+            end = await find_end(latest, backup, to_us)
             self._give_up({node: Step(State.AHEAD, "it goes back in time") for node in self._steps})
             self._plan(GATEWAY, backup)
             staged = self._staged[GATEWAY] = self._stage(GATEWAY)
             await stage_copy(backup, GATEWAY, staged, order.time_zone)
             async with await staged.open_gateway() as store:
                 with store.bulk_load():
-                    await point_in_time.copy_until(store, latest, end, order)
-                self._result.step_back = await point_in_time.step_back(
-                    store, latest, self._banks, backup, to_us, order
-                )
+                    await copy_until(store, latest, end, order)
+                self._result.step_back = await step_back(store, latest, self._banks, backup, to_us, order)
                 repeated = await store.read_decisions(end.last_sequence, (await store.chain_head()).last_sequence)
         if (history := self._result.gateway) and (history.losses or not order.heads.are_in_place):
             self._result.step_back.known_until_us = history.ends_at_us

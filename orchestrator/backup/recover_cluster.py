@@ -28,7 +28,7 @@ from nodes.core.users.providers import STAFF
 from nodes.core.users.registry import DeclaredUser, RegistryChange
 from nodes.recovery.manifest import OUTBOX, Backup
 from nodes.recovery.options import RecoveryOptions
-from nodes.recovery.point_in_time import NoEarlierBackup
+from nodes.recovery.point_in_time.history import NoEarlierBackup
 from nodes.recovery.replay import Heads
 from nodes.recovery.result import RecoveryResult
 from nodes.recovery.roll_forward import RecoveryOrder, recover_databases

@@ -14,7 +14,8 @@ from nodes.core.settlement import Debt
 from nodes.recovery.gateway import GatewayRecoveryResult, RescuedFunding
 from nodes.recovery.manifest import OUTBOX
 from nodes.recovery.payouts import Doubt
-from nodes.recovery.point_in_time import StepBack, format_time
+from nodes.recovery.point_in_time.effects import StepBack
+from nodes.recovery.point_in_time.history import format_time
 from nodes.recovery.result import RecoveryResult
 from nodes.recovery.survey import State
 from orchestrator.output.formats import pluralize

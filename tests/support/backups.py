@@ -11,7 +11,7 @@ from interbank.blocking import run_without_loop
 from nodes.core.models import Decision
 from nodes.recovery.manifest import write_manifest
 from nodes.recovery.options import RecoveryOptions
-from nodes.recovery.point_in_time import END_OF_BACKUP
+from nodes.recovery.point_in_time.history import END_OF_BACKUP
 from nodes.storage import database_at
 from orchestrator.admin.money.audit import read_stopped
 from orchestrator.backup import take as backup_module

@@ -190,7 +190,7 @@ def restore(**values: Any) -> None:
     Examples:
       cluster restore backups/2026-12-01T03-00-00Z
     """
-    from nodes.recovery.point_in_time import END_OF_BACKUP
+    from nodes.recovery.point_in_time.history import END_OF_BACKUP
 
     assert recover.callback is not None
     recover.callback(bank=None, is_rehearsal=False, to_us=END_OF_BACKUP, **values)

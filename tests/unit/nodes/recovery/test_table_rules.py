@@ -5,7 +5,7 @@ from contextlib import closing
 import apsw
 import pytest
 
-from nodes.recovery.point_in_time import TABLE_RULES, Source
+from nodes.recovery.point_in_time.tables import TABLE_RULES, Source
 from nodes.storage.gateway_tables import CHAINED, RECENT_COMMIT, TABLES, TRUNCATION
 from nodes.storage.postgres.schema import table_names
 from nodes.storage.sqlite import migrate

@@ -24,7 +24,7 @@ from nodes.audit.service import GatewayAuditService
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import HashChain
 from nodes.recovery.copies import stage_move
-from nodes.recovery.point_in_time import TABLE_RULES, Source
+from nodes.recovery.point_in_time.tables import TABLE_RULES, Source
 from nodes.storage import database_at
 from nodes.storage.copy import clone_node, copy_node
 from nodes.storage.errors import DatabaseError
