@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Self
 
+from interbank.enums import EnumNames
 from interbank.errors import InvalidArgument, invalid_field
-from interbank.models import EnumNames
 from interbank.v1 import access_pb2
 from interbank.v1 import api_key_pb2 as pb
 

@@ -27,7 +27,8 @@ from interbank.errors import (
     Unavailable,
     from_rpc_error,
 )
-from interbank.models import PaymentOrder, PaymentResult, answer_from_proto, batched_size
+from interbank.models import PaymentOrder, PaymentResult, answer_from_proto
+from interbank.request_builders import batched_size
 from interbank.session import Session, SessionState
 from interbank.v1 import payment_pb2 as pb
 

@@ -7,22 +7,13 @@ from decimal import Decimal
 from typing import Any, Literal, Self
 from uuid import UUID
 
+from interbank.arguments import key_text, parse_field, parse_metadata, to_minor
+from interbank.enums import EnumNames, number_of
 from interbank.errors import invalid_field
-from interbank.models import (
-    HISTORY_PAGE_SIZE,
-    Amount,
-    EnumNames,
-    PaymentView,
-    TransactionRequest,
-    building,
-    key_text,
-    number_of,
-    parse_field,
-    parse_metadata,
-    to_minor,
-)
+from interbank.models import Amount, PaymentView
 from interbank.money import normalize_currency
 from interbank.names import normalize_account
+from interbank.request_builders import HISTORY_PAGE_SIZE, TransactionRequest, building
 from interbank.v1 import checkout_pb2 as pb
 
 Capture = Literal["automatic", "manual"]

@@ -22,9 +22,10 @@ from uuid import UUID
 
 import apsw
 
+from interbank.arguments import parse_name
 from interbank.errors import IdempotencyConflict
 from interbank.failpoints import failpoint
-from interbank.models import PaymentOrder, parse_name
+from interbank.models import PaymentOrder
 from interbank.names import fold_user, id_from_name, split_transaction_id, transaction_id_from_key
 
 EXPIRES_AFTER_S = 24 * 3600

@@ -1,6 +1,6 @@
 """Reads ISO 20022 pain.001 payment files and writes pain.002 status reports.
 
-`interbank.payment_files` is the public interface to this module.
+`interbank.file_reader` and `interbank.file_results` are the public interface to this module.
 
 A file is processed as a stream. First libxml2 validates each chunk, and then Expat extracts the payments from it.
 Building a tree is not an option, because 100,000 payments would need several hundred megabytes, and libxml2

@@ -19,7 +19,8 @@ from interbank.errors import (
     ResourceExhausted,
     Unavailable,
 )
-from interbank.models import PaymentOrder, PaymentResult, TransactionRequest, TransactionResult, batched_size
+from interbank.models import PaymentOrder, PaymentResult, TransactionResult
+from interbank.request_builders import TransactionRequest, batched_size
 from interbank.resolver import resolve
 
 Answer = PaymentResult | ClientError

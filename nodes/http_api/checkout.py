@@ -7,8 +7,8 @@ from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from interbank.arguments import errors_naming
 from interbank.deadlines import deadlines
-from interbank.models import errors_naming
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.http_api import schemas

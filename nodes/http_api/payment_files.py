@@ -22,9 +22,10 @@ from interbank import (
 from interbank.deadlines import deadlines
 from interbank.errors import STREAM_REJECTIONS
 from interbank.file_payer import FilePayer, summarize
+from interbank.file_reader import FILE_BYTES_MAX, START_BYTES, refuse_long_list
 from interbank.lists.table import is_workbook
 from interbank.models import answer_from_proto
-from interbank.payment_files import FILE_BYTES_MAX, START_BYTES, Instruction, refuse_long_list
+from interbank.payment_files import Instruction
 from interbank.retry import Answer
 from interbank.v1 import access_pb2
 from interbank.v1 import payment_pb2 as pb

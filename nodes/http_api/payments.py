@@ -8,9 +8,12 @@ from typing import Annotated, Any, Protocol, cast
 from fastapi import APIRouter, Path, Query, Request, Response
 from google.protobuf.duration_pb2 import Duration
 
+from interbank.arguments import errors_naming
 from interbank.deadlines import deadlines
-from interbank.models import PaymentFilter, describe_reason, errors_naming, filter_to_proto, require_known_outcome
+from interbank.declines import describe_reason
+from interbank.enums import require_known_outcome
 from interbank.names import id_from_name, is_key_text, normalize_account, payment_id_from_key, split_name
+from interbank.request_builders import PaymentFilter, filter_to_proto
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.http_api import schemas

@@ -18,7 +18,6 @@ from interbank.api_key_format import contains_api_key
 from interbank.api_keys import SCOPES, SCOPES_RULE
 from interbank.checkout import RequestStatus
 from interbank.errors import InvalidArgument
-from interbank.models import PaymentFilter, filter_to_proto
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -30,6 +29,7 @@ from interbank.names import (
     normalize_user,
     payment_id_from_key,
 )
+from interbank.request_builders import PaymentFilter, filter_to_proto
 from interbank.sanitize import quote
 from nodes.common.local_time import resolve_time
 from nodes.presentation.mandates import PERIODS

@@ -16,7 +16,7 @@ import segno
 from playwright.sync_api import expect
 
 from interbank import MandateTerms
-from interbank.models import new_payment_id
+from interbank.arguments import new_payment_id
 from orchestrator.admin.client import connect_bank
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.lab.chaos.failpoints import Crash, armed, get_failpoint

@@ -13,7 +13,7 @@ import pytest
 
 from interbank import NotStarted
 from interbank.deadlines import deadlines
-from interbank.payment_files import read_payment_file
+from interbank.file_reader import read_payment_file
 from interbank.v1.payout_pb2 import DownloadPayoutFileRequest, PlanPayoutRunRequest, StartPayoutRunRequest
 from nodes.common.lock import file_lock
 from nodes.core.closed_loop.payouts import Note

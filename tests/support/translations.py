@@ -13,7 +13,7 @@ from babel.messages.extract import extract_from_file
 from babel.messages.pofile import read_po, write_po
 from jinja2 import nodes
 
-from interbank.models import REASON_TEXTS
+from interbank.declines import REASON_TEXTS
 from nodes.presentation import mails
 from nodes.web.base.i18n import LOCALES_FOLDER
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from interbank import connection, http_connector, money, outbox, payment_files, sanitize
+from interbank import connection, file_reader, http_connector, money, outbox, sanitize
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.tls import BULK_BYTES_MAX
 from nodes.bank_statements import archives
@@ -42,7 +42,7 @@ FIGURES = [
     (
         LIMITS,
         "| 200,000 payments and 128 MiB",
-        (payment_files.FILE_PAYMENTS_MAX, payment_files.FILE_BYTES_MAX),
+        (file_reader.FILE_PAYMENTS_MAX, file_reader.FILE_BYTES_MAX),
         (200_000, 2**27),
     ),
     (LIMITS, "| 64 pages and 128 lookups", (PAGE.depth, LOOKUP.depth), (64, 128)),

@@ -52,7 +52,7 @@ _PAYOUT_ROW_ID = "payout/{}/{}"
 ZERO_DECIMALS = "", ".0", ".00", ",0", ",00"
 """What programs append to a whole number."""
 _DERIVED_ID_VERSION = 8
-"""See `interbank.payment_files.file_payment_id`."""
+"""See `interbank.file_registration.file_payment_id`."""
 _MONTH = "(jan|jän|feb|fév|mar|mär|mrz|apr|avr|ma[iy]|ju[nl]|jui[nl]|aug|août|sept?|o[ck]t|nov|d[eé][cz])[vr]?"
 SAVED_DATE = re.compile(rf"[0-9]{{1,2}}[./][0-9]{{1,2}}[./][0-9]{{2,4}}|[0-9./-]{{0,3}}{_MONTH}[0-9./-]{{0,4}}")
 """What a spreadsheet makes of a row ID that it takes for a date, such as ``Jan 27`` or ``01.01.2027``."""

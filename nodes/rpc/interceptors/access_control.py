@@ -17,7 +17,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from interbank.api_keys import describe_scope
-from interbank.models import describe_role
+from interbank.enums import describe_role
 from interbank.names import Identity, PeerKind
 from interbank.v1 import access_pb2
 from nodes.common.errors import ConfigError

@@ -18,7 +18,7 @@ from markupsafe import Markup
 from stdnum import iban
 
 from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated
-from interbank.models import describe_role
+from interbank.enums import describe_role
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds

@@ -10,7 +10,7 @@ from fastapi.exceptions import RequestValidationError
 from markupsafe import Markup
 
 from interbank import InvalidArgument
-from interbank.models import describe_reason
+from interbank.declines import describe_reason
 from nodes.http_server.problems import Problem, to_problem
 from nodes.web.base.i18n import N_, _, current_locale
 from nodes.web.base.mistakes import EXPLAINED_BY_GATEWAY, SENTENCES, SUBJECTS, to_form_field

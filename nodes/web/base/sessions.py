@@ -35,7 +35,7 @@ from interbank import (
     Unavailable,
 )
 from interbank.deadlines import deadlines
-from interbank.models import describe_role
+from interbank.enums import describe_role
 from interbank.v1 import oidc_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from itertools import permutations
 
 from interbank import ClientError, Rejected, Unauthenticated
+from interbank.arguments import new_payment_id
 from interbank.deadlines import deadlines
-from interbank.models import new_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.http_server.gateway import Gateway

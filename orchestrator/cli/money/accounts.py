@@ -292,7 +292,7 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
 def _order(gateway: AdminClient, request: Any, output: str) -> None:
     """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
     from interbank import ClientError, IdempotencyConflict, retry
-    from interbank.models import new_payment_id
+    from interbank.arguments import new_payment_id
 
     request.payment_id = request.payment_id or new_payment_id()
     transaction_id = transaction_id_from_key(request.payment_id, BY_OPERATOR)

@@ -268,7 +268,7 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
     """
     from google.protobuf.json_format import MessageToDict
 
-    from interbank.models import errors_naming
+    from interbank.arguments import errors_naming
     from interbank.v1.operator_pb2 import TracePaymentRequest
     from orchestrator.admin.client import connect_gateway
     from orchestrator.config.cluster_yaml import load_config
@@ -321,7 +321,7 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
       cluster payment explain txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
       cluster payment explain salary-2026-12 -o json
     """
-    from interbank.models import errors_naming
+    from interbank.arguments import errors_naming
     from nodes.presentation.explain import conclude, describe_transaction, make_timeline
     from orchestrator.admin.money.evidence import gather_evidence
     from orchestrator.config.cluster_yaml import load_config

@@ -11,7 +11,7 @@ import click
 import psutil
 
 from interbank import Client, ClientError, PaymentOrder, PaymentResult
-from interbank.models import new_payment_id
+from interbank.arguments import new_payment_id
 from nodes.common.errors import CommandError
 from nodes.core.process_names import GATEWAY
 from orchestrator.lab.bench.campus import BANK

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import openpyxl
 
 from interbank import InvalidFile, read_payment_file
-from interbank.payment_files import FILE_PAYMENTS_MAX
+from interbank.file_reader import FILE_PAYMENTS_MAX
 from nodes.bank_statements.upload import read_upload
 from nodes.common.errors import CommandError, ConfigError
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX

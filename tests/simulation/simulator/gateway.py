@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
+from interbank.enums import OutcomeName
 from interbank.errors import ClientError, NotFound, PermissionDenied
-from interbank.models import OutcomeName, PaymentView
+from interbank.models import PaymentView
 from interbank.v1 import bank_pb2 as pb
 from nodes.core import consent, mandates
 from nodes.core.coordinator import Answer, Reply, Request, WrongClock

@@ -15,6 +15,7 @@ import apsw
 
 from interbank import outbox as client_outbox
 from interbank.client import Client
+from interbank.enums import OutcomeName
 from interbank.errors import (
     ClientError,
     IdempotencyConflict,
@@ -27,7 +28,7 @@ from interbank.errors import (
     Unauthenticated,
     Unavailable,
 )
-from interbank.models import OutcomeName, PaymentOrder, PaymentResult, PaymentView
+from interbank.models import PaymentOrder, PaymentResult, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, CannotCancel, Outbox, OutboxState
 from interbank.outbox_sender import DeliveryError, OutboxSender
 from nodes.core.coordinator import (

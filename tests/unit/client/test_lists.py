@@ -16,9 +16,10 @@ from openpyxl.formatting.rule import Rule
 from openpyxl.styles.differential import DifferentialStyle
 from openpyxl.styles.numbers import NumberFormat
 
+from interbank.file_reader import read_payment_file
 from interbank.lists.rows import Choices, Layout, ListError
 from interbank.lists.table import Table
-from interbank.payment_files import InvalidFile, read_payment_file
+from interbank.payment_files import InvalidFile
 from tests.support.workbooks import xlsx
 
 LAYOUT = Layout(("account", "amount"), ("reason", "id"), 100, "amount")

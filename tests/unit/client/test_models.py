@@ -5,7 +5,8 @@ from uuid import UUID
 import pytest
 
 from interbank import Balance, PaymentView
-from interbank.models import filter_to_proto, new_payment_id
+from interbank.arguments import new_payment_id
+from interbank.request_builders import filter_to_proto
 from interbank.v1 import payment_pb2 as pb
 
 

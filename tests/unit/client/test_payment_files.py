@@ -16,9 +16,12 @@ import xmlschema
 from lxml import etree
 from sepaxml import SepaTransfer
 
-from interbank import errors, payment_files
+from interbank import errors, file_reader
+from interbank.file_reader import read_payment_file
+from interbank.file_registration import file_payment_id
+from interbank.file_results import FileResult
 from interbank.models import PaymentResult
-from interbank.payment_files import FileResult, InvalidFile, file_payment_id, read_payment_file
+from interbank.payment_files import InvalidFile
 from tests.support.example_files import CSV, pain001
 
 SAMPLE_DATA = os.environ.get("SAMPLE_DATA", "")
@@ -216,24 +219,24 @@ def test_a_pain001_that_contradicts_its_declaration_is_refused(declared, actual)
 
 def test_size_payments_and_mistakes_are_capped(monkeypatch):
     assert len(refusal(CSV + "alice@HDFC,bob@HDFC,0,INR,,\n" * 100, "k").mistakes) == 20
-    monkeypatch.setattr(payment_files, "FILE_PAYMENTS_MAX", 2)
+    monkeypatch.setattr(file_reader, "FILE_PAYMENTS_MAX", 2)
     assert has_mistake(refusal(pain001()), 30, "AM18", "more than 2 payments")
     assert has_mistake(refusal(CSV + "a@A,b@B,1,INR,,\n", "k"), 4, "AM18", "more than 2 rows")
-    monkeypatch.setattr(payment_files, "FILE_BYTES_MAX", 1000)
+    monkeypatch.setattr(file_reader, "FILE_BYTES_MAX", 1000)
     assert has_mistake(refusal(pain001()), 1, "FF01", "larger than")
 
 
 def test_the_start_of_a_large_file_decides_only_that_it_has_too_many_rows(tmp_path, monkeypatch):
-    monkeypatch.setattr(payment_files, "FILE_PAYMENTS_MAX", 20)
-    monkeypatch.setattr(payment_files, "START_BYTES", 1000)
+    monkeypatch.setattr(file_reader, "FILE_PAYMENTS_MAX", 20)
+    monkeypatch.setattr(file_reader, "START_BYTES", 1000)
     header, row = b"payer,payee,amount\n", b"a@A,b@B,1\n"
     (path := tmp_path / "file.csv").write_bytes(header + (row + b"\n" * 90) * 20)
-    assert len(payment_files.read_payment_file(path, "k", "INR").instructions) == 20
+    assert len(file_reader.read_payment_file(path, "k", "INR").instructions) == 20
     path.write_bytes(header + row * 1_000_000)
     tracemalloc.start()
     try:
         with pytest.raises(InvalidFile, match="more than 20 rows"):
-            payment_files.read_payment_file(path, "k", "INR")
+            file_reader.read_payment_file(path, "k", "INR")
         assert tracemalloc.get_traced_memory()[1] < 1_000_000
     finally:
         tracemalloc.stop()

@@ -11,7 +11,7 @@ from typing import get_args
 import pytest
 
 from interbank import PaymentView, camt053
-from interbank import models as client_models
+from interbank.enums import EVENT_TYPES, PAYMENT_KINDS
 from interbank.v1 import operator_pb2, payment_pb2
 from nodes import storage
 from nodes.core import follow_ons, kinds, ledger, payment_requests
@@ -166,15 +166,15 @@ def test_the_client_knows_whether_a_kind_moves_money(kind):
 
 
 def test_the_client_filters_by_the_kinds_that_the_gateway_accepts():
-    assert client_models._PAYMENT_KINDS.keys() == kinds.FILTERABLE, "update it in client/interbank/models.py"
+    assert PAYMENT_KINDS.keys() == kinds.FILTERABLE, "update it in client/interbank/enums.py"
 
 
 @for_kinds(SEEN_BY_CUSTOMERS)
 def test_a_customer_can_subscribe_to_the_events_of_a_kind(kind):
     decisions = example(kind), example(kind, Outcome.DECLINED)
     types = {position.type for decided in decisions for position in events._positions(decided, "bob")}
-    assert types - {""} <= client_models.EVENT_TYPES, (
-        "update EVENT_TYPES in client/interbank/models.py, or _TYPES in nodes/gateway/services/events/feed.py"
+    assert types - {""} <= EVENT_TYPES, (
+        "update EVENT_TYPES in client/interbank/enums.py, or _TYPES in nodes/gateway/services/events/feed.py"
     )
 
 

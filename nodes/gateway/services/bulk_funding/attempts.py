@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from functools import partial
 from operator import attrgetter
 
-from interbank.payment_files import file_payment_id
+from interbank.file_registration import file_payment_id
 from nodes.core.closed_loop.payouts import first_payment_id
 from nodes.core.closed_loop.write_offs import first_write_off_id
 from nodes.core.kinds import FUNDING

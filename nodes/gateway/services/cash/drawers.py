@@ -7,9 +7,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from interbank.file_registration import file_payment_id
 from interbank.money import PAYMENT_MAX, format_money
 from interbank.names import format_transaction_id, split_account
-from interbank.payment_files import file_payment_id
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.core.closed_loop.batches import Row

@@ -13,7 +13,7 @@ from functools import partial
 
 from cachetools import LRUCache
 
-from interbank.models import EVENT_TYPE_RULE, EVENT_TYPES
+from interbank.enums import EVENT_TYPE_RULE, EVENT_TYPES
 from interbank.v1 import feed_pb2 as pb
 from interbank.v1 import feed_pb2_grpc
 from nodes.common.scheduling.read_scheduler import current_reader

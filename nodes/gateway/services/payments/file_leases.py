@@ -11,7 +11,7 @@ client also does that after the error that a restart causes.
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
 
-from interbank.payment_files import FILE_LEASE_S
+from interbank.file_registration import FILE_LEASE_S
 from interbank.v1 import file_pb2 as pb
 from nodes.common.clock import clock
 from nodes.gateway.engine import PaymentEngine

@@ -6,8 +6,9 @@ from itertools import groupby, islice
 
 from msgspec.structs import replace
 
+from interbank.file_reader import FILE_PAYMENTS_MAX
+from interbank.file_registration import FILE_HASHES_MAX, FILE_IDS_MAX, FILE_ROWS_MAX
 from interbank.names import format_transaction_id, is_payment_id, split_account
-from interbank.payment_files import FILE_HASHES_MAX, FILE_IDS_MAX, FILE_PAYMENTS_MAX, FILE_ROWS_MAX
 from interbank.sanitize import validate_memo
 from interbank.v1 import file_pb2 as pb
 from interbank.v1 import file_pb2_grpc, payment_pb2

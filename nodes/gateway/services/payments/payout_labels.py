@@ -8,7 +8,7 @@ from datetime import date
 from functools import lru_cache, partial
 from uuid import UUID
 
-from interbank.payment_files import file_payment_id
+from interbank.file_registration import file_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import settlement_pb2
 from nodes.core.closed_loop.batches import payout_row_id

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from interbank.payment_files import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
+from interbank.file_registration import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
 from interbank.v1 import file_pb2 as pb
 from nodes.core.closed_loop.batches import SAVED_DATE, ZERO_DECIMALS
 from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from interbank.file_registration import file_payment_id
 from interbank.names import TRANSACTION_ID_RULE, format_transaction_id, parse_transaction_id
-from interbank.payment_files import file_payment_id
 from interbank.v1 import payment_recall_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.models import Decision, IdempotencyKey, Kind, Reason

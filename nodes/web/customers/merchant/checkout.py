@@ -12,7 +12,9 @@ from fastapi import APIRouter, Form, Query, Request, Response
 from pydantic import BaseModel, Field
 
 from interbank import InvalidArgument, NotFound, TransactionResult
-from interbank.models import Balances, lookup_request, new_payment_id, parse_name
+from interbank.arguments import new_payment_id, parse_name
+from interbank.models import Balances
+from interbank.request_builders import lookup_request
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.core.payment_requests import REQUEST_DEFAULT_S, REQUEST_MAX_S

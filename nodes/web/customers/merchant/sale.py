@@ -31,8 +31,8 @@ from uuid import UUID
 from fastapi import APIRouter, Depends, Form, Request, Response
 
 from interbank import ClientError, IdempotencyConflict, PermissionDenied, Unauthenticated, Unavailable
+from interbank.arguments import new_payment_id
 from interbank.deadlines import deadlines
-from interbank.models import new_payment_id
 from interbank.names import is_payment_id
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2

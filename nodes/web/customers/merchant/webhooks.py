@@ -15,7 +15,7 @@ from fastapi import APIRouter, Form, Path, Query, Request, Response
 from pydantic import BaseModel, SecretStr
 
 from interbank import Unavailable
-from interbank.models import EVENT_TYPES
+from interbank.enums import EVENT_TYPES
 from interbank.v1 import webhook_pb2
 from nodes.http_server.api_client import request_api
 from nodes.http_server.problems import Problem

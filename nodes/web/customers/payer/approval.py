@@ -38,7 +38,9 @@ from interbank import (
     Rejected,
     Unauthenticated,
 )
-from interbank.models import Balances, describe_role, new_payment_id, require_known_outcome
+from interbank.arguments import new_payment_id
+from interbank.enums import describe_role, require_known_outcome
+from interbank.models import Balances
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
 from nodes.common.tasks import first_to_end

@@ -5,7 +5,7 @@ from contextlib import suppress
 from fastapi import APIRouter, Request, Response
 
 from interbank import ClientError, NotFound
-from interbank.models import new_payment_id
+from interbank.arguments import new_payment_id
 from interbank.names import split_account
 from interbank.v1 import checkout_pb2, payment_pb2
 from nodes.web.base.cookies import APPROVAL_PATH

@@ -22,20 +22,13 @@ from interbank import (
     ResourceExhausted,
     Unavailable,
 )
+from interbank.arguments import new_payment_id
 from interbank.camt053 import Camt053Encoder, Version
 from interbank.csv_writer import Dialect
 from interbank.deadlines import deadlines
 from interbank.feed import CsvEncoder, Movement, StatementSummary, statements_request
-from interbank.models import (
-    Balances,
-    Page,
-    PaymentView,
-    TransactionResult,
-    filter_to_proto,
-    follow_on_request,
-    lookup_request,
-    new_payment_id,
-)
+from interbank.models import Balances, Page, PaymentView, TransactionResult
+from interbank.request_builders import filter_to_proto, follow_on_request, lookup_request
 from interbank.v1 import checkout_pb2
 from interbank.v1 import payment_pb2 as pb
 from nodes.common.clock import clock

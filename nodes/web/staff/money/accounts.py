@@ -16,9 +16,10 @@ from interbank import (
     TransactionResult,
     Unavailable,
 )
+from interbank.arguments import new_payment_id
 from interbank.csv_writer import Amount, Dialect, Row
 from interbank.deadlines import deadlines
-from interbank.models import Balance, new_payment_id
+from interbank.models import Balance
 from interbank.names import fold_bank, split_account
 from interbank.v1 import account_pb2 as pb
 from interbank.v1.payment_pb2 import AccountStatus, TransactionKind

@@ -6,8 +6,8 @@ from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel, Field
 
 from interbank import NotFound, Unavailable
+from interbank.arguments import new_payment_id
 from interbank.deadlines import deadlines
-from interbank.models import new_payment_id
 from interbank.money import AMOUNT_MAX, PAYMENT_MAX
 from interbank.v1 import account_pb2
 from interbank.v1 import cash_pb2 as pb

@@ -7,8 +7,8 @@ from fastapi import APIRouter, Form, Request, Response
 from pydantic import BaseModel
 
 from interbank import NotFound, PaymentView
+from interbank.arguments import new_payment_id
 from interbank.deadlines import deadlines
-from interbank.models import new_payment_id
 from interbank.money import format_amount
 from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
 from interbank.v1.operator_pb2 import TracePaymentRequest

@@ -213,7 +213,7 @@ async def test_a_file_with_far_too_many_rows_is_refused_without_being_kept(api, 
         for _ in range(200):
             yield b"alice@SBI,bob@SBI,1\n" * 5000
 
-    monkeypatch.setattr("interbank.payment_files.FILE_PAYMENTS_MAX", 20)
+    monkeypatch.setattr("interbank.file_reader.FILE_PAYMENTS_MAX", 20)
     monkeypatch.setattr("nodes.http_api.payment_files.START_BYTES", 1000)
     await api.post("/v1/payment_files", **FILE | {"content": ""})  # The first request builds the application.
     tracemalloc.start()

@@ -3,7 +3,7 @@
 import pytest
 
 from interbank import describe_reason
-from interbank.models import REASON_TEXTS
+from interbank.declines import REASON_TEXTS
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.core.models import Reason
 from nodes.presentation.declines import CAUSES, explain_decline

@@ -9,8 +9,8 @@ import httpx
 import pytest
 from babel import Locale
 
+from interbank.declines import REASON_TEXTS
 from interbank.errors import from_rpc_error
-from interbank.models import REASON_TEXTS
 from nodes.core.closed_loop.payees import PayeeFault
 from nodes.rpc import errors
 from nodes.web.base.i18n import current_locale

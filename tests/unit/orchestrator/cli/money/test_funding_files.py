@@ -11,8 +11,8 @@ from tenacity import stop_after_attempt
 from interbank import FailedPrecondition, IdempotencyConflict, NotStarted, OutcomeUnknown, retry
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.errors import from_pay_error
+from interbank.file_registration import file_payment_id
 from interbank.names import payment_id_from_key
-from interbank.payment_files import file_payment_id
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from nodes.core.coordinator import BankUnavailable
 from nodes.core.models import Kind

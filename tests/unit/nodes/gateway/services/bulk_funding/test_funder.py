@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 from msgspec.structs import replace
 
-from interbank.payment_files import file_payment_id
+from interbank.file_registration import file_payment_id
 from nodes.core.closed_loop.batches import Row, account_of
 from nodes.core.models import BY_OPERATOR, Kind, Reason
 from nodes.gateway.services.bulk_funding.attempts import load_outcomes

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from interbank.payment_files import file_payment_id
+from interbank.file_registration import file_payment_id
 from interbank.v1.file_pb2 import ResolveAccountsRequest
 from nodes.core.users.registry import Bank
 from nodes.gateway.services.payments.files import FileService

@@ -9,8 +9,8 @@ import pytest
 
 from interbank import DuplicateFile, FailedPrecondition, OutcomeUnknown, Unavailable, file_payer
 from interbank.file_payer import FilePayer
+from interbank.file_registration import FILE_LEASE_S, hash_payment
 from interbank.models import PaymentResult
-from interbank.payment_files import FILE_LEASE_S, hash_payment
 from nodes.common.clock import clock
 from nodes.core.models import Consent
 from nodes.core.validation import parse_payment

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 
 from interbank import InvalidFile
 from interbank.file_payer import FilePayer, summarize
+from interbank.file_reader import read_payment_file
+from interbank.file_registration import file_payment_id
 from interbank.models import answer_from_proto
 from interbank.names import format_transaction_id, payment_id_from_key
-from interbank.payment_files import file_payment_id, read_payment_file
 from interbank.v1 import account_pb2, checkout_pb2, file_pb2, payment_pb2
 from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.heuristic import as_inferred

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec.structs import replace
 
-from interbank.models import EVENT_TYPES
+from interbank.enums import EVENT_TYPES
 from interbank.names import format_transaction_id
 from interbank.v1 import checkout_pb2, feed_pb2, operator_pb2, payment_pb2
 from nodes.core.closed_loop.short_references import short_reference

@@ -8,7 +8,7 @@ import pytest
 import xmlschema
 from msgspec.structs import replace
 
-from interbank.payment_files import read_payment_file
+from interbank.file_reader import read_payment_file
 from nodes.core.closed_loop.payouts import LeftOut, end_to_end_id
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from tests.support.payout_files import IBAN, RUN, withdrawn
