@@ -11,7 +11,7 @@ from nodes.storage import database_at
 from orchestrator.supervisor.lifecycle.maintenance import bank_stopped
 from tests.benchmarks.growth.figures import Figure, Settings
 from tests.benchmarks.growth.memory import Cost, run_command
-from tests.benchmarks.growth.operating import cost_figures
+from tests.benchmarks.growth.operating import RECOVER_BANK, cost_figures
 from tests.benchmarks.growth.shop import MERCHANT_BANK, PASSWORD, History, Shop, customer, require
 
 _PAYEES = {1: 2, 2: 1, 4: 5, 5: 4}
@@ -82,7 +82,7 @@ def measure_bank_recovery(history: History, settings: Settings) -> Iterator[Figu
     with history.serving() as shop:
         cost = asyncio.run(_pay_throughout(shop, payers, settings.rounds))
         require(shop.merchant_balance_minor() == history.balance_minor, "the merchant's balance has changed")
-    yield from cost_figures("Recovery of the merchant's bank from nothing, under load", history, cost)
+    yield from cost_figures(RECOVER_BANK, history, cost)
     for load in _LOADS:
         before, during, after = (payers.rate(load, period) for period in ("before", "during", "after"))
         title = f"Other banks' rate {load} during that recovery, relative to before and after"

@@ -53,17 +53,14 @@ def by_title(figures: Iterable[Figure]) -> dict[str, dict[int, Figure]]:
     return grouped
 
 
-def format_figures(figures: Sequence[Figure], *, with_targets: bool = True) -> str:
+def format_figures(figures: Sequence[Figure]) -> str:
     """Return a Markdown table with a column for each size. The target is judged at a figure's largest size."""
     sizes = sorted({figure.payments for figure in figures})
 
     def line(title: str, by_size: Mapping[int, Figure]) -> list[str]:
         largest = by_size[max(by_size)]
         values = (format_number(by_size[size].value) if size in by_size else "" for size in sizes)
-        if with_targets:
-            return [title, *values, largest.verdict, largest.note]
-        return [title, *values, largest.note]
+        return [title, *values, largest.verdict, largest.note]
 
-    last_columns = ["Target", "Notes"] if with_targets else ["Notes"]
-    heading = ["Measurement", *(f"{size:,} payments" for size in sizes), *last_columns]
+    heading = ["Measurement", *(f"{size:,} payments" for size in sizes), "Target", "Notes"]
     return format_table(heading, (line(*group) for group in by_title(figures).items()))

@@ -32,6 +32,7 @@ WEEKLY_BACKUP = "Weekly backup with its full audit"
 RESTORE, REHEARSAL = "Restore of a backup", "Rehearsal of a recovery"
 RECOVER = "Recovery of all databases from a backup that lacks 1%"
 RECOVER_FROM_LOG = "Recovery of all databases from the commit log alone"
+RECOVER_BANK = "Recovery of the merchant's bank from nothing, under load"
 MIGRATE = "Migration of the gateway to PostgreSQL"
 """The operations. The figure of each one's duration has the title that `duration_title` returns."""
 
@@ -39,7 +40,7 @@ GATEWAY_DISK = "Gateway's database"
 BUSY_BANK_DISK, OTHER_BANKS_DISK = "Database of the merchant's bank", "Databases of all other banks"
 COMMIT_LOG_DISK, AUDIT_LOG_DISK = "Commit log", "Gateway's audit log"
 TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
-BACKUP_DISK = "Backup"
+BACKUP_DISK, ALL_DISK = "Backup", "All databases and logs together"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
 MEMORY_TARGET_MB, _INCREMENT_TARGET, _WEEKLY_TARGET, _SIZE_TARGET = 400, 0.1, 0.4, 0.8
@@ -129,7 +130,7 @@ def measure_disk(history: History, _: Settings) -> Iterator[Figure]:
         per_payment[AUDIT_LOG_DISK] = line_bytes * decisions / history.payments
     for files, size in per_payment.items():
         yield Figure(disk_title(files), history.payments, size)
-    yield Figure(disk_title("All databases and logs together"), history.payments, sum(per_payment.values()))
+    yield Figure(disk_title(ALL_DISK), history.payments, sum(per_payment.values()))
 
 
 # -- audits and backups ---------------------------------------------------------------
