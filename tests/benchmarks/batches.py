@@ -8,8 +8,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import count, islice
 from typing import NamedTuple
-
-from uuid_utils import uuid7
+from uuid import uuid7
 
 COMMITTED, DECLINED = "committed", "declined"
 OVERDRAFT_MINOR = 10**14

@@ -17,10 +17,10 @@ from collections.abc import Collection, Coroutine, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
+from uuid import uuid7
 
 import asyncpg
 import msgspec
-from uuid_utils import uuid7
 
 from tests.benchmarks.decision_log import DecisionLog
 from tests.benchmarks.postgres_servers import Server

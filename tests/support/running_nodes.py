@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+import uuid
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -15,7 +16,6 @@ from typing import Any, Self
 from uuid import uuid4
 
 import grpc
-import uuid_utils
 from msgspec import structs
 
 from interbank import Client
@@ -291,7 +291,7 @@ class UserClient:
     def request(self, payee: str, amount_minor: int, *, payer: str = "", payment_id: str = ""):
         """Return a request to pay."""
         return payment_pb2.PayRequest(
-            payment_id=payment_id or str(uuid_utils.uuid7()),
+            payment_id=payment_id or str(uuid.uuid7()),
             payer_account=payer or f"{self.user}@ICICI",
             payee_account=payee,
             amount_minor=amount_minor,

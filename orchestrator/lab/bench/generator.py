@@ -25,10 +25,10 @@ from multiprocessing.connection import Connection
 from typing import Self
 
 import grpc
-from uuid_utils import uuid7
 
 from interbank import AsyncClient, ClientError, PaymentOrder
 from interbank.api_key_format import as_api_key
+from interbank.arguments import new_payment_id
 from interbank.names import Identity, PeerKind
 from interbank.tls import TlsFiles, dial, load_tls
 from interbank.v1 import payment_pb2 as pb
@@ -255,7 +255,7 @@ class _Callers:
             client = await stack.enter_async_context(AsyncClient(config.address, self._tls, api_key=token))
             if token is None:
                 await client.login(payer, config.password)
-            requests = (PaymentOrder(str(uuid7()), *pair, 1, config.currency) for pair in pairs)
+            requests = (PaymentOrder(new_payment_id(), *pair, 1, config.currency) for pair in pairs)
             return lambda: self._pay_singly(partial(self._pay_by_client, client), requests)
         if token is None:
             login = pb.LoginRequest(user=payer, password=config.password)
@@ -263,7 +263,7 @@ class _Callers:
         metadata = [("authorization", f"Bearer {token}")]
         messages = (
             pb.PayRequest(
-                payment_id=str(uuid7()),
+                payment_id=new_payment_id(),
                 payer_account=source,
                 payee_account=target,
                 amount_minor=1,

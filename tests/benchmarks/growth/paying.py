@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from functools import partial
 from threading import Event
+from uuid import uuid7
 
 import grpc
 import httpx
 import psutil
-from uuid_utils import uuid7
 
 from interbank import AsyncClient, PaymentOrder, PaymentResult
 from interbank.names import Identity, PeerKind

@@ -13,11 +13,11 @@ import time
 from collections import Counter, defaultdict
 from dataclasses import replace
 from pathlib import Path
+from uuid import uuid7
 
 import grpc
 import pytest
 from cryptography import x509
-from uuid_utils import uuid7
 
 from interbank.money import parse_amount
 from interbank.names import PeerKind
