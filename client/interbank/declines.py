@@ -38,6 +38,7 @@ REASON_TEXTS = {
     "api_key_limit_exceeded": "the API key's daily limit is exceeded (pay less, or wait until tomorrow)",
     "period_not_supported": "a bank does not support this billing period yet (contact the merchant)",
     "float_cannot_pay_merchant": "a cashier's float cannot pay a merchant (pay from your own account)",
+    "other_leg_declined": "another payment of the same group was declined",
 }
 """What a customer is told about each decline, in the order of ``DeclineReason``. The console translates it."""
 

@@ -13,6 +13,7 @@ The audit does not trust any record. Each finding is labelled with the check tha
     double entry  Each account's balance matches its journal entries, and all balances sum to zero.
     holds         Every hold belongs to an attempt that can still be committed or aborted.
     atomicity     A committed transaction is posted or held at each of its banks, and no other is posted anywhere.
+                  Either all legs of a payment group are committed, or none is.
     exactly once  No transaction is decided twice, or posted twice at one bank.
     follow-up     Refunds, captures and charges respect their limits, deadlines and accounts, and no
                   authorization, payment request or debt is completed twice.

@@ -1,4 +1,4 @@
-"""Checks the rules that span several decisions: follow-ons of all kinds, reservations and windows."""
+"""Checks the rules that span several decisions: follow-ons, payment groups, reservations and windows."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -7,6 +7,7 @@ from interbank.money import format_money
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.effects import is_customer, reserved_by
 from nodes.audit.follow_ons import NEED_REFERENCE, FollowOnChecker
+from nodes.audit.groups import GroupChecker
 from nodes.audit.reconcile import Finding, Reconciliation
 from nodes.audit.windows import WindowChecker
 from nodes.core.history.records import BankRecords, GatewayRecords
@@ -25,6 +26,7 @@ class DecisionLogChecker:
     def __init__(self, gateway: GatewayRecords, since: AuditCheckpoint, families: Grouping) -> None:
         self.windows = WindowChecker(gateway.windows, gateway.chain.start, since.windows)
         self.follow_ons = FollowOnChecker(gateway, since, families)
+        self._groups = GroupChecker()
         self._reserved = Counter({(bank, user): amount_minor for bank, user, amount_minor in since.authorized})
         """The open authorizations, by (bank, user)."""
 
@@ -36,6 +38,7 @@ class DecisionLogChecker:
     def feed(self, page: Sequence[Decision]) -> Iterator[Finding]:
         """Check the next page, and the windows that end before its last decision."""
         yield from self.windows.feed(page)
+        yield from self._groups.feed(page)
         self.follow_ons.feed(page)
         committed, plain = Outcome.COMMITTED, Kind.PAYMENT
         for decision in page:
@@ -51,8 +54,9 @@ class DecisionLogChecker:
                     )
 
     def finish(self) -> Iterator[Finding]:
-        """Check the remaining windows, the settlements and the follow-ons."""
+        """Check the remaining windows, the settlements, the last payment group and the follow-ons."""
         yield from self.windows.finish()
+        yield from self._groups.finish()
         yield from self.follow_ons.finish()
 
     def check_reservations(self, bank: BankRecords, reconciliation: Reconciliation) -> Iterator[Finding]:

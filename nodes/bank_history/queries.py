@@ -188,7 +188,7 @@ HistoryQuery = (
 def _disclose(decisions: Iterable[Decision], bank: str) -> list[Decision]:
     """Return the decisions whose prepares were sent to ``bank``, with only the fields of those prepares.
 
-    The fields are listed, so that a new field stays private. A reason may be another bank's, and is then omitted.
+    The fields are listed, so that a new field stays private.
     """
     return [_with_prepared_fields(decision) for decision in decisions if took_part(bank, decision)]
 
@@ -217,10 +217,16 @@ def _with_prepared_fields(decision: Decision) -> Decision:
             mandate_terms=transaction.mandate_terms,
         ),
         decision.outcome,
-        decision.reason if transaction.payer_bank == transaction.payee_bank else Reason.NONE,
+        reason_for_bank(decision),
         decision.created_at_us,
         decision.decided_at_us,
     )
+
+
+def reason_for_bank(decision: Decision) -> Reason:
+    """Return the reason that a bank may learn. It is none if it may be another bank's, or concerns another leg."""
+    is_own = decision.transaction.payer_bank == decision.transaction.payee_bank
+    return decision.reason if is_own and decision.reason is not Reason.OTHER_LEG_DECLINED else Reason.NONE
 
 
 def took_part(bank: str, decision: Decision) -> bool:

@@ -11,8 +11,10 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     kinds             the kinds of transaction, and how the rules treat each kind
     models            the messages and records that the gateway and the banks exchange
     coordinator       the gateway's side of the protocol: idempotency, vote counting, timeouts and decisions
+    idempotency       what counts as a retry of a request
     participant       a bank's side of the protocol: voting on prepares and applying decisions
     ledger            a bank's accounts, holds and double-entry journal
+    groups            several payments from one account, of which all commit or none does
     follow_ons        refunds, and the capture, void and expiry of an authorization
     payment_requests  a merchant's request for money, and its approval, cancellation and expiry
     mandates          a payer's permission for a merchant to make charges, with its limits and revocation

@@ -9,6 +9,8 @@ It also records the decision that the resolution implies for the transaction, an
 initiator as usual. If the transaction already has a decision from another epoch, no second decision is added, and
 the gateway answers the bank from the resolution itself.
 
+The legs of a payment group are resolved together, with one resolution for each leg.
+
 The term "heuristic decision" comes from X/Open, The XA Specification (1991).
 """
 
@@ -71,6 +73,15 @@ class AttemptState(IntEnum):
     PREPARED = 1
     COMMITTED = 2
     ABORTED = 3
+
+
+class Ruling(Record, frozen=True):
+    """A ``resolution``, the ``decision`` that it implies, and the attempt's state at each of its ``banks``."""
+
+    resolution: Resolution
+    decision: Decision | None
+    """None for a leg that the payer's bank has aborted, and so no longer describes."""
+    banks: Mapping[str, AttemptState | None]
 
 
 class InDoubtStatus(Record, frozen=True):

@@ -3,7 +3,7 @@
 A *net debit cap* limits how much a bank may owe the other banks before it settles. The following amounts count
 towards each limit:
 
-    per payment     the amount of one payment, charge or authorization
+    per payment     the amount of one payment, charge or authorization, or the total of a payment group
     per day         the user's payments, charges and captures in the calendar day
                     + the user's open authorizations + the user's transactions in flight
     API key         the payments and authorizations that the key has ordered in the calendar day
@@ -122,10 +122,11 @@ class Limiter:
         is_capped = bank in self.caps and bank != transaction.payee_bank and transaction.kind in _LIMITED_TRANSFERS
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
-    def admit(self, transaction: Transaction) -> Reason:  # noqa: PLR0911 - one return for each limit
+    def admit(self, transaction: Transaction, earlier_minor: int = 0) -> Reason:  # noqa: PLR0911 - one for each limit
         """Check a transaction against all limits, and return the reason to decline it, or `Reason.NONE`.
 
-        A transaction that passes counts as in flight until `release` is called.
+        A transaction that passes counts as in flight until `release` is called. For a leg of a payment group,
+        ``earlier_minor`` is the total of the legs before it.
         """
         if (
             transaction.payer in self.cashiers
@@ -141,7 +142,7 @@ class Limiter:
             return Reason.PAYER_DISABLED
         if is_spending and (limits := self.users.get(payer)):
             per_payment, per_day = limits.per_payment_minor, limits.per_day_minor
-            if per_payment is not None and amount_minor > per_payment:
+            if per_payment is not None and earlier_minor + amount_minor > per_payment:
                 return Reason.USER_LIMIT_EXCEEDED
             if per_day is not None and self.used_today_minor(payer) + amount_minor > per_day:
                 return Reason.USER_LIMIT_EXCEEDED

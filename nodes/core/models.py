@@ -110,6 +110,8 @@ class Reason(IntEnum):
     PERIOD_NOT_SUPPORTED = 41
     """No longer given, but part of the wire contract and of recorded decisions."""
     FLOAT_CANNOT_PAY_MERCHANT = 42
+    OTHER_LEG_DECLINED = 43
+    """Never sent to a bank, which may not learn of the other legs, and whose release may not know this reason."""
 
 
 class VoteKind(IntEnum):
@@ -208,7 +210,7 @@ class Transaction(Record, frozen=True):
     metadata: str = ""
     """The initiator's custom key-value pairs, as a JSON object with sorted keys. Empty if there are none."""
     key_text: str = ""
-    """The text from which the payment ID was derived, if the initiator sent that text."""
+    """The text from which the payment ID was derived, if the initiator sent it. A leg has its group's key."""
     api_key_id: str = ""
     """The ID of the API key that ordered a payment or an authorization. A retry may use other credentials."""
     till_id: str = ""

@@ -11,6 +11,7 @@ from datetime import datetime, time, timedelta, tzinfo
 
 from msgspec import Struct
 
+from interbank.group_ids import is_leg_id
 from nodes.core.kinds import CLEARED, CUSTOMER_TRANSFERS, ENDINGS, FROM_BANK, GATEWAY_ONLY, SPENDING, TO_BANK
 from nodes.core.models import Decision, Kind, Transaction
 
@@ -70,6 +71,11 @@ class Totals(Struct):
     """The sum of the settled debts, keyed by the creditor and then by the debtor."""
     newest: dict[str, int] = {}
     """The sequence number of the newest commit in which each bank took part."""
+    group_payers: set[str] = set()
+    """The users who have sent a payment group, whatever became of it.
+
+    Only their idempotency keys can belong to a group, so the other users' transactions need no second lookup.
+    """
 
     def due_to(self, bank: str) -> Counter[str]:
         """Return the net amount that ``bank`` owes each other bank, as its clearing accounts should record it."""
@@ -105,6 +111,8 @@ class Totals(Struct):
         """Add the stored decisions that come after ``sequence`` to the totals."""
         for decision in decisions:
             self.sequence = decision.sequence
+            if is_leg_id(decision.transaction.payment_id):
+                self.group_payers.add(decision.transaction.initiator)
             if decision.is_committed:
                 self.set_clock(decision.decided_at_us, time_zone)
                 self.add(decision.transaction)

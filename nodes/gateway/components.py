@@ -21,6 +21,7 @@ from interbank.v1.member_bank_pb2_grpc import add_MemberBankServiceServicer_to_s
 from interbank.v1.oidc_pb2_grpc import add_OidcServiceServicer_to_server
 from interbank.v1.operator_pb2_grpc import add_OperatorServiceServicer_to_server
 from interbank.v1.passkey_pb2_grpc import add_PasskeyServiceServicer_to_server
+from interbank.v1.payment_group_pb2_grpc import add_PaymentGroupServiceServicer_to_server
 from interbank.v1.payment_pb2_grpc import add_PaymentServiceServicer_to_server
 from interbank.v1.payment_recall_pb2_grpc import add_PaymentRecallServiceServicer_to_server
 from interbank.v1.payout_pb2_grpc import add_PayoutServiceServicer_to_server
@@ -58,6 +59,7 @@ from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.payment_recalls.service import PaymentRecallService
 from nodes.gateway.services.payments.expiry import start_due_follow_ons
 from nodes.gateway.services.payments.files import FileService
+from nodes.gateway.services.payments.groups import PaymentGroupService
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payouts.erasure import keep_payouts
@@ -172,6 +174,7 @@ _BUILDERS: dict[AddToServer, Callable[[Components], object]] = {
     add_FileServiceServicer_to_server: lambda c: FileService(
         c.engine, c.audit, c.access.registry, c.options.currency, c.options.time_zone
     ),
+    add_PaymentGroupServiceServicer_to_server: lambda c: PaymentGroupService(c.engine, c.audit),
     add_RegistryServiceServicer_to_server: lambda c: BankRegistrationService(
         c.engine, c.audit, c.banks, c.access.registry
     ),

@@ -7,11 +7,12 @@ from nodes.core.coordinator import (
     BankUnknown,
     DiskFull,
     GoneBack,
-    IdempotencyConflict,
+    LegIdAsKey,
     Overloaded,
     RecordConflict,
     WrongClock,
 )
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.rpc.errors import (
     RETRY_AFTER_S,
     DataLoss,
@@ -20,7 +21,11 @@ from nodes.rpc.errors import (
     RpcError,
     Unavailable,
     idempotency_conflict,
+    invalid_fields,
 )
+
+_GROUP_FIELDS = frozenset({"payer_account", "currency", "legs", "kind"})
+_LEG_ID_RULE = "must not be the ID of a leg of a payment group; to retry a group, send it again with its own key"
 
 
 def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each answer
@@ -28,12 +33,14 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
     match answer:
         case IdempotencyConflict(field):
             advice = (
-                "use a separate key for a payment request, for its capture and for each refund"
+                "use a separate key for each payment, payment group, payment request, capture and refund"
                 if field == "kind"
                 else "look up that payment before you pay again with a new key"
             )
             message = f"this is already the idempotency key of another payment: {field} differs; {advice}"
             return idempotency_conflict(field, message)
+        case LegIdAsKey():
+            return invalid_fields(("payment_id", _LEG_ID_RULE))
         case BankUnknown(bank, field):
             message = f"there is no bank {bank[:40]!r}"
             return NotFound(message, [(field, message)])
@@ -53,6 +60,32 @@ def rejection_error(answer: Answer) -> RpcError:  # noqa: PLR0911 - one for each
             return DataLoss(f"{holder}'s record of this payment contradicts the gateway's; contact the operator")
         case _:
             raise AssertionError(f"{answer} is not a rejection")
+
+
+def leg_rejection_error(answer: Answer, index: int) -> RpcError:
+    """Return the error for a payment group that was not started because of its leg at ``index``."""
+    match answer:
+        case IdempotencyConflict("kind"):
+            return rejection_error(answer)
+        case IdempotencyConflict(field):
+            field = leg_field(field, index)
+            message = (
+                f"this is already the idempotency key of another payment group:"
+                f" {'the number of legs' if field == 'legs' else field} differs;"
+                " look up that group before you pay again with a new key"
+            )
+            return idempotency_conflict(field, message)
+        case LegIdAsKey():
+            return invalid_fields(("idempotency_key", _LEG_ID_RULE))
+        case BankUnknown(bank, field):
+            return rejection_error(BankUnknown(bank, leg_field(field, index)))
+        case _:
+            return rejection_error(answer)
+
+
+def leg_field(field: str, index: int) -> str:
+    """Return the name that a payment's ``field`` has in a `PayGroupRequest`, for the leg at ``index``."""
+    return field if field in _GROUP_FIELDS else f"legs[{index}].{field}"
 
 
 def _not_started(cause: str) -> Unavailable:

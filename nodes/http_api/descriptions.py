@@ -164,7 +164,8 @@ The reason why a transaction was declined.
 - `managed_by_bank`: The bank keeps its own ledger, and handles deposits, withdrawals and status changes itself.
 - `api_key_limit_exceeded`: The amount exceeds what is left of the API key's daily limit.
 - `period_not_supported`: One of the banks must be upgraded before it can enforce the mandate's period.
-- `float_cannot_pay_merchant`: The payer is a cashier, whose float cannot pay a merchant.""",
+- `float_cannot_pay_merchant`: The payer is a cashier, whose float cannot pay a merchant.
+- `other_leg_declined`: The payment is a leg of a payment group, and another leg of that group was declined.""",
     "MandateStatus": """\
 The status of a mandate.
 

@@ -40,6 +40,7 @@ CAUSES: dict[int, str] = {
     Reason.API_KEY_LIMIT_EXCEEDED: "it would have exceeded the daily limit of the API key that ordered it",
     Reason.PERIOD_NOT_SUPPORTED: "a bank must be upgraded before it can enforce the mandate's period",
     Reason.FLOAT_CANNOT_PAY_MERCHANT: "the payer was a cashier, whose float cannot pay a stall",
+    Reason.OTHER_LEG_DECLINED: "another leg of its payment group was declined",
 }
 
 

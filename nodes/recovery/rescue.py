@@ -3,7 +3,8 @@
 `nodes.recovery.rules` infers the decisions. If a ledger was lost too, some of them cannot be completed: the
 payer's bank does not record the payee at another bank, and the payment that funded a payer may be lost. Those
 transactions are *dropped*, together with every later one that depends on them. A recovery never guesses whose
-money it is, and never creates money.
+money it is, and never creates money. A payment group is rescued or dropped as a whole, so one lost ledger can undo
+legs that healthy banks have posted.
 """
 
 import pickle
@@ -24,6 +25,7 @@ from nodes.audit.reconcile import summarize_findings
 from nodes.bank.batch import BankState, commit, load_state
 from nodes.bank_history.dropped import DroppedPosting, postings_of_entry
 from nodes.common.progress import Progress
+from nodes.core.groups import group_of, split_into_groups
 from nodes.core.history.hash_chain import HashChain, PeerCheckpoint
 from nodes.core.history.records import RECORDS_LOST, RECORDS_PAGE, BankRecords
 from nodes.core.ledger import Entry, Hold
@@ -121,7 +123,7 @@ class Rescue:
             if rebuilt.one_sided:
                 await trial.open(await build_trial(store), stack)
             progress = stack.enter_context(Progress("writing the missing transactions", rebuilt.ended.total()))
-            for page in progress.track(pages(rebuilt.decisions)):
+            for page in progress.track(_pages_of_whole_groups(rebuilt.decisions)):
                 if kept := await trial.filter(page) if rebuilt.one_sided else page:
                     numbered = enumerate(kept, hash_chain.head.last_sequence + 1)
                     decisions = [_number(decision, sequence, now_us) for sequence, decision in numbered]
@@ -191,15 +193,17 @@ class Rescue:
     def in_doubt(self) -> list[Contradiction]:
         """Return the attempts that all of their banks hold. A ledger with a dropped posting loses its holds."""
         ahead = self.count(dropped=True)
-        released = {hold.key for ledger in self._unknown if ledger.name in ahead for hold in ledger.holds}
-        return [attempt for attempt in self._rebuilt.unknown if attempt.key not in released]
+        holds = (hold for ledger in self._unknown if ledger.name in ahead for hold in ledger.holds)
+        released = {group_of(hold.key) for hold in holds}
+        return [attempt for attempt in self._rebuilt.unknown if group_of(attempt.key) not in released]
 
     def cancelled(self) -> list[IdempotencyKey]:
         """Return the transactions that no surviving bank has posted, but that may have been acknowledged."""
         released = {attempt.key for attempt in self._rebuilt.unknown} - {
             attempt.key for attempt in self.in_doubt()
         }
-        return sorted({*self._rebuilt.undecided, *released})
+        unposted_legs = self._dropped - {entry.key for ledger in self._unknown for entry in _posted(ledger)}
+        return sorted({*self._rebuilt.undecided, *released, *unposted_legs})
 
     def dropped_postings(self) -> Iterator[DroppedPosting]:
         """Yield what the ledgers had posted for the dropped transactions."""
@@ -207,6 +211,18 @@ class Rescue:
             for entry in _posted(ledger):
                 if entry.key in self._dropped:
                     yield from postings_of_entry(ledger.name, entry, entry.currency)
+
+
+def _pages_of_whole_groups(decisions: Iterable[Decision]) -> Iterator[list[Decision]]:
+    """Like `pages`. Each page becomes a chain entry, and a later step back in time can cut between any two."""
+    page: list[Decision] = []
+    for legs in split_into_groups(decisions):
+        page += legs
+        if len(page) >= RECORDS_PAGE:
+            yield page
+            page = []
+    if page:
+        yield page
 
 
 def _number(decision: Decision, sequence: int, now_us: int) -> Decision:
@@ -237,10 +253,10 @@ class _Trial:
         for state in self._banks.values():
             uncached = state.participant.missing_accounts([decision.transaction for decision in commits])
             state.participant.ledger.cache(await state.store.load_accounts(uncached))
-        for decision in commits:
-            if self._lacks_basis(decision.transaction) or not self._post(decision):
-                self._dropped.add(decision.transaction.key)
-                self._changed_debts.add(frozenset(decision.transaction.banks))
+        for legs in split_into_groups(commits):
+            if any(self._lacks_basis(leg.transaction) for leg in legs) or not self._post(legs):
+                self._dropped.update(leg.transaction.key for leg in legs)
+                self._changed_debts.update(frozenset(leg.transaction.banks) for leg in legs)
         for state in self._banks.values():
             await commit(state, 0)
         return [decision for decision in decisions if decision.transaction.key not in self._dropped]
@@ -256,16 +272,19 @@ class _Trial:
             return bool(account and account.posted)
         return transaction.reference in self._dropped or transaction.mandate in self._dropped
 
-    def _post(self, decision: Decision) -> bool:
+    def _post(self, legs: Sequence[Decision]) -> bool:
+        """Run two-phase commit for one transaction, or for all legs of a payment group."""
         # The ledger may have presumed that the original attempt was aborted, so this is a later attempt.
-        transaction, epoch, reasons = decision.transaction, decision.epoch + 1, set[Reason]()
-        participants = [self._banks[bank].participant for bank in transaction.banks]
-        for participant in participants:
-            participant.start_batch({}, decision.decided_at_us)
+        epoch, reasons = legs[0].epoch + 1, set[Reason]()
+        parts = [
+            (self._banks[bank].participant, leg.transaction) for leg in legs for bank in leg.transaction.banks
+        ]
+        for participant, transaction in parts:
+            participant.start_batch({}, legs[0].decided_at_us)
             vote = participant.prepare(Prepare(transaction, epoch), has_consent=True, is_replay=True)
             assert isinstance(vote, Vote)
             reasons.add(vote.reason)
-        for participant in participants:
+        for participant, transaction in parts:
             participant.decide(DecisionMessage(*transaction.key, epoch, reasons == {Reason.NONE}))
         # Rolling a ledger forward has already opened the accounts that were pending at the end of the log.
         return reasons <= {Reason.NONE, Reason.ACCOUNT_EXISTS, Reason.OPENING_BALANCE_DIFFERS}

@@ -9,6 +9,13 @@
     held, and the other ledger is lost      none, so that the client can send it again
     anything else                           declined, because no attempt got all votes, or it was aborted
 
+The legs of a payment group (`nodes.core.groups`) are judged together, by their records of the newest epoch:
+
+    one leg is posted                       all are committed if the banks confirm every leg, and else dropped
+    all legs are held at all of their banks unknown
+    one leg by itself would be declined     declined, as far as the legs have reached a bank
+    anything else                           none
+
 A transaction with an unknown outcome stays in doubt until an operator makes a heuristic decision
 (`nodes.core.heuristic`), and cannot be started again with the same ID. A commit that only one of its two banks has
 recorded may be impossible to complete (`nodes.recovery.rescue`). Memos and the times of votes are lost. A
@@ -30,6 +37,8 @@ from operator import attrgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
+from interbank.group_ids import LEGS_MAX, is_leg_id, is_whole_group, leg_index, sibling_id
+from nodes.core.groups import group_of, split_into_groups
 from nodes.core.heuristic import infer_transaction
 from nodes.core.history.records import RECORDS_LOST, BankRecords
 from nodes.core.ledger import Entry, Hold, counterparty_bank
@@ -93,43 +102,127 @@ def rebuild_decisions(
 ) -> RebuiltRecords:
     """Reconstruct the gateway's records of the transactions that it has lost.
 
-    ``traces`` contains every trace of those transactions, grouped by key and ordered by position within each
-    group. ``sort`` must consume all of the decisions that it receives, which may not fit in memory, and return
-    them ordered by sequence number.
+    ``traces`` contains every trace of those transactions, ordered by key and then by position. ``sort`` must
+    consume all of the decisions that it receives, which may not fit in memory, and return them ordered by sequence
+    number.
     """
     currencies, one_sided, undecided = _currencies(banks), 0, list[IdempotencyKey]()
     witnesses = {bank.name for bank in banks}
     ended, unknown, epochs = Counter[Outcome](), list[Contradiction](), {0}
     settlements: list[tuple[Transaction, bool]] = []
+    openings: dict[tuple[str, str], Decision] = {}
 
     def decide() -> Iterator[Decision]:
         nonlocal one_sided
-        for key, group in groupby(traces, key=attrgetter("key")):
-            history = _TransactionHistory(key, group)
-            epochs.update(record.epoch for record in history.records())
-            if history.posted:
-                decision = history.commit(witnesses)
-                one_sided += not history.confirms(decision.transaction)
-            elif holds := history.held_everywhere():
-                unknown.extend(
-                    Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
-                    for bank, hold in holds.items()
-                )
-                if (transaction := infer_transaction(key, holds)).kind is Kind.SETTLEMENT:
-                    settlements.append((transaction, False))
+        for legs in _group_histories(traces):
+            epochs.update(record.epoch for leg in legs for record in leg.records())
+            if any(leg.posted for leg in legs):
+                decisions = _commit(legs, witnesses)
+                one_sided += not all(leg.confirms(it.transaction) for leg, it in zip(legs, decisions, strict=True))
+            elif _is_whole(legs) and all(leg.held_everywhere() for leg in legs):
+                for leg in legs:
+                    unknown.extend(_describe_holds(holds := leg.held_everywhere()))
+                    if (transaction := infer_transaction(leg.key, holds)).kind is Kind.SETTLEMENT:
+                        settlements.append((transaction, False))
                 continue
-            elif history.held_with() - witnesses:
-                undecided.append(key)
+            elif all(leg.held_everywhere() or leg.held_with() - witnesses for leg in legs):
+                undecided.extend(leg.key for leg in legs)
                 continue
             else:
-                decision = history.decline(currencies)
-            ended[decision.outcome] += 1
-            if decision.is_committed and decision.transaction.kind is Kind.SETTLEMENT:
-                settlements.append((decision.transaction, True))
-            yield decision
+                decisions = _decline(legs, currencies)
+            for decision in decisions:
+                transaction = decision.transaction
+                ended[decision.outcome] += 1
+                if decision.is_committed and transaction.kind is Kind.SETTLEMENT:
+                    settlements.append((transaction, True))
+                elif decision.is_committed and transaction.kind is Kind.OPEN:
+                    openings[transaction.payee, transaction.payee_bank] = decision
+                yield decision
 
-    decisions = sort(decide())
+    decisions = _open_payees_first(sort(decide()), openings)
     return RebuiltRecords(decisions, ended, unknown, max(epochs), settlements, one_sided, undecided)
+
+
+def _group_histories(traces: Iterable[Trace]) -> Iterator[list[_TransactionHistory]]:
+    """Yield the history of each transaction in a list of its own, and those of a payment group's legs together."""
+    groups: dict[IdempotencyKey, list[_TransactionHistory]] = {}
+    histories = (_TransactionHistory(key, found) for key, found in groupby(traces, key=attrgetter("key")))
+    # Two payers may have chosen the same key, and their legs then alternate.
+    for _, neighbours in groupby(histories, lambda history: sibling_id(history.key[0], 0)):
+        for history in neighbours:
+            groups.setdefault(group_of(history.key), []).append(history)
+        for first, legs in groups.items():
+            yield _keep_newest_attempt(legs) if is_leg_id(first[0]) else legs
+        groups.clear()
+
+
+def _keep_newest_attempt(legs: Sequence[_TransactionHistory]) -> list[_TransactionHistory]:
+    """Return the legs of the attempt that was posted, or else of the newest. Others can have other legs."""
+    posted = [entry for leg in legs for entry in leg.posted.values()]
+    epoch = max(record.epoch for record in posted or (record for leg in legs for record in leg.records()))
+    return [leg for leg in legs if leg.keep_epoch(epoch)]
+
+
+def _is_whole(legs: Sequence[_TransactionHistory]) -> bool:
+    payment_ids = [leg.key[0] for leg in legs]
+    return not is_leg_id(payment_ids[0]) or is_whole_group(payment_ids)
+
+
+def _commit(legs: Sequence[_TransactionHistory], witnesses: set[str]) -> list[Decision]:
+    """Return the decisions on a transaction or a group that a bank has posted, placed at its first posting."""
+    posted = [leg for leg in legs if leg.posted]
+    position = min(leg.position for leg in posted)
+    entries = [entry for leg in posted for entry in leg.posted.values()]
+    first = min(entries, key=attrgetter("at_us"))
+    transactions = [leg.infer_commit(witnesses) for leg in legs]
+    is_one_attempt = len(legs) == 1 or (
+        len({entry.epoch for entry in entries}) == len({(it.payer, it.payer_bank) for it in transactions}) == 1
+    )
+    if not (_is_whole(legs) and is_one_attempt) or any(it.payee == UNKNOWN_USER for it in transactions):
+        transactions = [replace(it, payee=UNKNOWN_USER) for it in transactions]
+    outcome = Outcome.COMMITTED, Reason.NONE, first.at_us, first.at_us
+    return [Decision(_place(position, it), first.epoch, it, *outcome) for it in transactions]
+
+
+def _decline(legs: Sequence[_TransactionHistory], currencies: dict[str, str]) -> list[Decision]:
+    """Return the decisions on a transaction or a group that cannot have committed."""
+    position, decisions = max(leg.position for leg in legs), [leg.decline(currencies) for leg in legs]
+    failed = next((it for it in decisions if it.reason is not Reason.ABORTED_BY_BANK), decisions[0])
+    return [
+        replace(
+            it,
+            sequence=_place(position, it.transaction),
+            reason=it.reason if it is failed else Reason.OTHER_LEG_DECLINED,
+        )
+        for it in decisions
+    ]
+
+
+def _place(position: int, transaction: Transaction) -> int:
+    """Return a provisional sequence number, which keeps the legs of a group together and in order."""
+    payment_id = transaction.payment_id
+    return position * (LEGS_MAX + 1) + (min(leg_index(payment_id), LEGS_MAX) if is_leg_id(payment_id) else 0)
+
+
+def _describe_holds(holds: dict[str, Hold]) -> Iterator[Contradiction]:
+    for bank, hold in holds.items():
+        yield Contradiction(*hold.key, hold.epoch, f"{bank} holds it for epoch {hold.epoch}", RECORDS_LOST)
+
+
+def _open_payees_first(
+    decisions: Iterable[Decision], openings: dict[tuple[str, str], Decision]
+) -> Iterator[Decision]:
+    """Move the ``openings`` of a group's payees before that group.
+
+    A group stands at its first posting, at which the merge has not waited for the banks of the other legs.
+    """
+    for legs in split_into_groups(decisions):
+        accounts = [(leg.transaction.payee, leg.transaction.payee_bank) for leg in legs]
+        is_opening = legs[0].is_committed and legs[0].transaction.kind is Kind.OPEN
+        if len(legs) > 1 or is_opening:
+            yield from (openings.pop(account) for account in accounts if account in openings)
+        if not is_opening:
+            yield from legs
 
 
 def settle_again(
@@ -183,19 +276,19 @@ def recover_windows(
 class _TransactionHistory:
     """All records of one transaction, by bank.
 
-    The sequence of an inferred decision is the position of the record that shows how the transaction ended.
+    ``position`` is that of the record that shows how the transaction ended.
     """
 
     def __init__(self, key: IdempotencyKey, traces: Iterable[Trace]) -> None:
         self.posted: dict[str, Entry] = {}
         self._aborted: dict[str, Entry] = {}
         self._held: dict[str, Hold] = {}
-        self._key = key
-        self._position = 0
+        self.key = key
+        self.position = 0
         for trace in traces:
             bank, record = trace.bank, trace.record
             if not self.posted:
-                self._position = trace.position
+                self.position = trace.position
             if isinstance(record, Hold):
                 self._held[bank] = record
             elif record.outcome == Outcome.COMMITTED:
@@ -207,8 +300,14 @@ class _TransactionHistory:
         """Yield the records of all banks."""
         return chain(self.posted.values(), self._aborted.values(), self._held.values())
 
+    def keep_epoch(self, epoch: int) -> bool:
+        """Forget the holds and aborts of all other epochs, and return whether any record is left."""
+        self._held = self._holds_of(epoch)
+        self._aborted = {bank: entry for bank, entry in self._aborted.items() if entry.epoch == epoch}
+        return any(self.records())
+
     def confirms(self, transaction: Transaction) -> bool:
-        """Return whether each bank of the result of `commit` has posted or holds it with the same terms."""
+        """Return whether each bank of the result of `infer_commit` has posted or holds it with the same terms."""
         return transaction.payee != UNKNOWN_USER and {*self.posted, *self._held} >= set(transaction.banks)
 
     def held_with(self) -> set[str]:
@@ -225,37 +324,37 @@ class _TransactionHistory:
                 return holds
         return {}
 
-    def commit(self, witnesses: set[str]) -> Decision:
-        """Return the decision on a transaction that a bank has posted.
+    def infer_commit(self, witnesses: set[str]) -> Transaction:
+        """Return a transaction that a bank has posted, or that is a leg of a group that a bank has posted.
 
         No bank is believed against another. If one of the transaction's banks is among the ``witnesses``, but has
         no record of it or other terms, the payee is therefore `UNKNOWN_USER`, which drops the transaction.
         """
-        entry = next(iter(self.posted.values()))
         records: dict[str, Entry | Hold] = {**self.posted, **self._held}
+        if not records:  # This leg was aborted, although another one was posted.
+            return self.decline(dict.fromkeys(self._aborted, "")).transaction
         # `infer_transaction` takes the terms from the first record.
-        transaction, *others = (infer_transaction(self._key, {bank: records[bank]} | records) for bank in records)
+        transaction, *others = (infer_transaction(self.key, {bank: records[bank]} | records) for bank in records)
         if any(other != transaction for other in others) or records.keys() != witnesses & set(transaction.banks):
             transaction = replace(transaction, payee=UNKNOWN_USER)
-        at_us = min(each.at_us for each in self.posted.values())
-        return Decision(self._position, entry.epoch, transaction, Outcome.COMMITTED, Reason.NONE, at_us, at_us)
+        return transaction
 
     def decline(self, currencies: dict[str, str]) -> Decision:
         """Return the decision on a transaction that cannot have committed. ``currencies`` is by bank."""
         if self._held:
             # Two attempts under one ID can be different transactions, so holds of different epochs do not mix.
             transaction = infer_transaction(
-                self._key, self._holds_of(max(hold.epoch for hold in self._held.values()))
+                self.key, self._holds_of(max(hold.epoch for hold in self._held.values()))
             )
         else:
             bank = next(iter(self._aborted))
-            transaction = Transaction(*self._key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
+            transaction = Transaction(*self.key, bank, UNKNOWN_USER, bank, 0, currencies[bank], LOST_MEMO)
             if transaction.payer.startswith("@"):
                 transaction = replace(transaction, payer=UNKNOWN_USER, other_initiator=transaction.payer)
         epoch = max(each.epoch for each in self.records())
         at_us = min(each.at_us for each in self.records())
         reason = next((entry.reason for entry in self._aborted.values() if entry.reason), Reason.ABORTED_BY_BANK)
-        return Decision(self._position, epoch, transaction, Outcome.DECLINED, Reason(reason), at_us, at_us)
+        return Decision(self.position, epoch, transaction, Outcome.DECLINED, Reason(reason), at_us, at_us)
 
     def _holds_of(self, epoch: int) -> dict[str, Hold]:
         return {bank: hold for bank, hold in self._held.items() if hold.epoch == epoch}
@@ -321,7 +420,10 @@ def _merge_journals(banks: Sequence[BankRecords]) -> Iterator[tuple[str, Entry |
 
 def _records_by_time(bank: BankRecords) -> Iterator[Entry | Hold]:
     entries = (entry for page in bank.entries() for entry in page if entry.payment_id)
-    return merge(entries, sorted(bank.holds, key=_time), key=_time)
+    # The money for a group's last hold may have arrived after its first hold, and must precede the whole group.
+    latest = {(group_of(hold.key), hold.epoch): hold.at_us for hold in sorted(bank.holds, key=_time)}
+    holds = (replace(hold, at_us=latest[group_of(hold.key), hold.epoch]) for hold in bank.holds)
+    return merge(entries, sorted(holds, key=_time), key=_time)
 
 
 def _time(record: Entry | Hold) -> tuple[int, int]:

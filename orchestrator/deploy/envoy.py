@@ -13,7 +13,7 @@ from grpc_health.v1 import health_pb2
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.names import Identity, PeerKind, split_address
 from interbank.tls import direct_name, expected_server_name, load_revocations
-from interbank.v1 import api_key_pb2, checkout_pb2, feed_pb2, file_pb2, payment_pb2
+from interbank.v1 import api_key_pb2, checkout_pb2, feed_pb2, file_pb2, payment_group_pb2, payment_pb2
 from nodes.common.lock import cluster_lock
 from nodes.core.process_names import GATEWAY
 from orchestrator.config.paths import PROXY
@@ -23,6 +23,7 @@ from orchestrator.pki.certificates import ensure_proxy_certificate
 
 _SERVICES = (
     payment_pb2.DESCRIPTOR.services_by_name["PaymentService"],
+    payment_group_pb2.DESCRIPTOR.services_by_name["PaymentGroupService"],
     checkout_pb2.DESCRIPTOR.services_by_name["CheckoutService"],
     feed_pb2.DESCRIPTOR.services_by_name["FeedService"],
     file_pb2.DESCRIPTOR.services_by_name["FileService"],

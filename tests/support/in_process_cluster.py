@@ -7,11 +7,12 @@ from pathlib import Path
 from uuid import UUID, uuid4
 
 from interbank.blocking import run_without_loop
+from interbank.group_ids import list_leg_ids
 from nodes.audit.checkpoint import AuditCheckpoint
 from nodes.audit.checks import AuditReport, audit
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Answer, Request
-from nodes.core.heuristic import AttemptState, Resolution, heuristic_decision
+from nodes.core.heuristic import AttemptState, Resolution, Ruling, heuristic_decision
 from nodes.core.history.records import ClientReceipt
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import Consent, Transaction
@@ -76,8 +77,19 @@ class InProcessCluster:
 
     def submit(self, payment: Transaction, *, missed_by: str = "", unavailable: str = "") -> Answer:
         """Run a transaction of any kind, with the options of `pay`."""
-        request = Request(payment, None, Consent("", 0, self.now_us))
-        effects = self.process_batch([gateway_batch.Begin([request])])
+        return self._submit([payment], missed_by=missed_by, unavailable=unavailable)[0]
+
+    def pay_group(self, *legs: tuple[str, int], key: bytes, payer: str = "alice@HDFC", **faults: str) -> list:
+        """Have ``payer`` pay each (account, amount), with the options of `pay`, and return the legs' answers."""
+        payments = [
+            Transaction(leg_id, *payer.split("@"), *account.split("@"), amount_minor, self.currency, "")
+            for leg_id, (account, amount_minor) in zip(list_leg_ids(key, len(legs)), legs, strict=True)
+        ]
+        return self._submit(payments, (key, payments[0].payer), **faults)
+
+    def _submit(self, payments, group_key=None, *, missed_by="", unavailable=""):
+        requests = [Request(payment, None, Consent("", 0, self.now_us)) for payment in payments]
+        effects = self.process_batch([gateway_batch.Begin(requests, group_key)])
         votes = [
             gateway_batch.Voted(bank, self.send(bank, prepares, []), [], self.now_us)
             for bank, prepares in effects.prepares.items()
@@ -87,24 +99,30 @@ class InProcessCluster:
             self.now_us += 2_000_000
         decided = self.process_batch(votes)
         self._send_decisions(decided, skipped=[*missed_by.split(), unavailable])
-        return next(
-            answer for each in (effects, decided) for asked, answer in each.answers[None] if asked is request
-        )
+        answers = {id(asked): answer for each in (effects, decided) for asked, answer in each.answers[None]}
+        return [answers[id(request)] for request in requests if id(request) in answers]
 
-    def resolve(self, payment_id: UUID, *, commit: bool, payer: str = "alice", missed_by: str = "") -> str:
-        """Have an operator resolve a payment that is in doubt. Return the error, or an empty string."""
-        key = payment_id.bytes, payer
-        ledgers = {name: bank.participant.ledger for name, bank in self.banks.items()}
-        holds = {name: ledger.holds[key] for name, ledger in ledgers.items() if key in ledger.holds}
-        [epoch] = {hold.epoch for hold in holds.values()}
-        resolution = Resolution(*key, epoch, commit, "eve", "the shop has delivered", self.now_us)
-        states = dict.fromkeys(holds, AttemptState.PREPARED)
-        result = self._run(
-            [gateway_batch.Resolve(resolution, heuristic_decision(resolution, holds), states, None)]
-        )
+    def resolve(self, *payment_ids: UUID, commit: bool, payer: str = "alice", missed_by: str = "") -> str:
+        """Have an operator resolve a payment, or the legs of a group. Return the error, or an empty string."""
+        ledgers, rulings = {name: bank.participant.ledger for name, bank in self.banks.items()}, []
+        for key in ((payment_id.bytes, payer) for payment_id in payment_ids):
+            holds = {name: ledger.holds[key] for name, ledger in ledgers.items() if key in ledger.holds}
+            [epoch] = {hold.epoch for hold in holds.values()}
+            resolution = Resolution(*key, epoch, commit, "eve", "the shop has delivered", self.now_us)
+            states = dict.fromkeys(holds, AttemptState.PREPARED)
+            rulings.append(Ruling(resolution, heuristic_decision(resolution, holds), states))
+        result = self._run([gateway_batch.Resolve(rulings, None)])
         self._send_decisions(result.effects, skipped=missed_by.split())
         [(_, error)] = result.resolutions
         return str(error or "")
+
+    def answer_inquiries(self) -> None:
+        """Let every bank ask for the decisions that it has missed."""
+        for name, bank in self.banks.items():
+            [(_, decisions)] = self._run(
+                [gateway_batch.Inquiry(name, bank.participant.in_doubt(), None)]
+            ).inquiries
+            self.send(name, [], decisions)
 
     def process_batch(self, events):
         """Run one batch of the gateway, ten seconds after the last, and return its effects."""

@@ -112,6 +112,27 @@ class Site:
         assert self.files() == before
 
 
+@contextmanager
+def unshipped(site, *lost):
+    """Yield the running nodes, and then lose the gateway's host, except for an earlier copy of its log."""
+    shipped = shutil.copytree(site.root / "commit-log", site.root / "shipped")
+    with site.running() as nodes:
+        yield nodes
+    site.lose("commit-log", "logs"), site.suffer(**dict.fromkeys(("gateway", *lost), "lost"))
+    shipped.rename(site.root / "commit-log")
+
+
+def gains(site):
+    """Return the change of each customer's balance since the log was shipped, after a full audit."""
+    after = site.contents()
+    return {
+        f"{user}@{bank}": change
+        for bank in BANKS
+        for user in ("alice", "bob")
+        if (change := after[bank][user] - site.before[bank][user])
+    }
+
+
 def read_dropped(result, columns=("account", "amount")):
     """Return the ``columns`` of each row in a recovery's list of dropped postings."""
     lines = Path(result.dropped_file).read_text().splitlines() if result.dropped_file else []

@@ -215,6 +215,10 @@ class _DeclineReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Decline
     """The payer is a cashier, and the payee is a merchant who is not a cashier. A cashier's balance is a float, which
     she pays out only in exchange for cash.
     """
+    DECLINE_REASON_OTHER_LEG_DECLINED: _DeclineReason.ValueType  # 43
+    """The payment is a leg of a payment group, and another leg of that group was declined (see
+    `PaymentGroup.failed_leg`).
+    """
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper):
     """The reason why a transaction was declined."""
@@ -314,6 +318,10 @@ upgraded. The gateway no longer declines an approval for this reason.
 DECLINE_REASON_FLOAT_CANNOT_PAY_MERCHANT: DeclineReason.ValueType  # 42
 """The payer is a cashier, and the payee is a merchant who is not a cashier. A cashier's balance is a float, which
 she pays out only in exchange for cash.
+"""
+DECLINE_REASON_OTHER_LEG_DECLINED: DeclineReason.ValueType  # 43
+"""The payment is a leg of a payment group, and another leg of that group was declined (see
+`PaymentGroup.failed_leg`).
 """
 Global___DeclineReason: _TypeAlias = DeclineReason  # noqa: Y015
 
@@ -1876,6 +1884,9 @@ class Payment(_message.Message):
     REVERSED_BY_FIELD_NUMBER: _builtins.int
     IS_PAYOUT_FIELD_NUMBER: _builtins.int
     PAYOUT_MONTH_FIELD_NUMBER: _builtins.int
+    GROUP_ID_FIELD_NUMBER: _builtins.int
+    GROUP_KEY_FIELD_NUMBER: _builtins.int
+    LEG_INDEX_FIELD_NUMBER: _builtins.int
     REFUNDED_MINOR_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_STATE_FIELD_NUMBER: _builtins.int
     CAPTURED_MINOR_FIELD_NUMBER: _builtins.int
@@ -1964,6 +1975,12 @@ class Payment(_message.Message):
     """
     payout_month: _builtins.str
     """With `is_payout`, the calendar month whose takings are paid out, such as `2027-01`, if there is one."""
+    group_id: _builtins.str
+    """For a leg of a payment group, the ID of that group, which begins with `grp_`. Only the payer and staff see it."""
+    group_key: _builtins.str
+    """With `group_id`, the idempotency key with which the group was sent, unless a recovery has lost it."""
+    leg_index: _builtins.int
+    """With `group_id`, the position of this leg in its group, counted from 0."""
     refunded_minor: _builtins.int
     """For a payment or a capture, the total of its committed refunds so far, in minor units. It is set by
     `GetPayment` and `ListPayments`, but not in events. `GetPayment` also sets it for a captured authorization.
@@ -2042,6 +2059,9 @@ class Payment(_message.Message):
         reversed_by: _builtins.str = ...,
         is_payout: _builtins.bool = ...,
         payout_month: _builtins.str = ...,
+        group_id: _builtins.str = ...,
+        group_key: _builtins.str = ...,
+        leg_index: _builtins.int | None = ...,
         refunded_minor: _builtins.int = ...,
         authorization_state: Global___AuthorizationState.ValueType = ...,
         captured_minor: _builtins.int = ...,
@@ -2050,11 +2070,13 @@ class Payment(_message.Message):
         refund_ids: _abc.Iterable[_builtins.str] | None = ...,
         ended_by_id: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_leg_index", b"_leg_index", "created_at", b"created_at", "decided_at", b"decided_at", "expires_at", b"expires_at", "leg_index", b"leg_index"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "idempotency_key", b"idempotency_key", "is_payout", b"is_payout", "kind", b"kind", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "payout_month", b"payout_month", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leg_index", b"_leg_index", "amount_minor", b"amount_minor", "authorization_state", b"authorization_state", "captured_minor", b"captured_minor", "created_at", b"created_at", "creditor_reference", b"creditor_reference", "currency", b"currency", "decided_at", b"decided_at", "description", b"description", "direction", b"direction", "end_to_end_id", b"end_to_end_id", "ended_by_id", b"ended_by_id", "ended_by_transaction_id", b"ended_by_transaction_id", "expires_at", b"expires_at", "group_id", b"group_id", "group_key", b"group_key", "idempotency_key", b"idempotency_key", "is_payout", b"is_payout", "kind", b"kind", "leg_index", b"leg_index", "mandate_id", b"mandate_id", "memo", b"memo", "metadata", b"metadata", "original_id", b"original_id", "original_mandate_id", b"original_mandate_id", "original_transaction_id", b"original_transaction_id", "outcome", b"outcome", "payee_account", b"payee_account", "payer_account", b"payer_account", "payment_id", b"payment_id", "payout_month", b"payout_month", "reason", b"reason", "refund_ids", b"refund_ids", "refund_transaction_ids", b"refund_transaction_ids", "refunded_minor", b"refunded_minor", "released_minor", b"released_minor", "request_id", b"request_id", "request_transaction_id", b"request_transaction_id", "reversed_by", b"reversed_by", "transaction_id", b"transaction_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__leg_index: _TypeAlias = _typing.Literal["leg_index"]  # noqa: Y015
+    _WhichOneofArgType__leg_index: _TypeAlias = _typing.Literal["_leg_index", b"_leg_index"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__leg_index) -> _WhichOneofReturnType__leg_index | None: ...
 
 Global___Payment: _TypeAlias = Payment  # noqa: Y015
 

@@ -8,8 +8,8 @@ their *chain heads* (their newest chain entries), and each node stores its peer'
 checkpoint*. A chain that was truncated or rewritten no longer matches the checkpoints, so an attacker would have
 to alter every node to hide a change.
 
-The chain also covers *operator actions*. Each action is a line of text that has its own chain entry. Entries are
-numbered consecutively, with one exception: the recovery of the gateway's database
+The chain also covers *operator actions*. Each action is a line of text, and the actions of one entry are sorted.
+Entries are numbered consecutively, with one exception: the recovery of the gateway's database
 (`nodes.core.history.records.Recovery`) skips the numbers of the entries that were lost.
 
 The hash is SHA-256 over a canonical encoding, and each chain entry states the version of its encoding. Version 1

@@ -22,7 +22,8 @@ from interbank.deadlines import deadlines
 from nodes.common.clock import clock
 from nodes.common.waiting import Deadline
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import Answer, Decided, IdempotencyConflict, Request
+from nodes.core.coordinator import Answer, Decided, Request
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
 from nodes.core.users.registry import User, UserAccount
 from nodes.gateway.batch import GatewayState

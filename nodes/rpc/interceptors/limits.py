@@ -65,12 +65,19 @@ class Admission(NamedTuple):
     error: ResourceExhausted | None = None
 
 
-_admit: ContextVar[Callable[[int], Admission]] = ContextVar("admit", default=Admission)
+_admit: ContextVar[Callable[[int, bool], Admission]] = ContextVar(
+    "admit", default=lambda count, _: Admission(count)
+)
 
 
 def admit_items(count: int) -> Admission:
     """Charge the ``count`` items of a batch to the rate limit of the current call's client."""
-    return _admit.get()(count)
+    return _admit.get()(count, False)
+
+
+def charge_items(count: int) -> None:
+    """Like `admit_items`, for items that cannot be separated. All are admitted, and later calls wait for them."""
+    _admit.get()(count, True)
 
 
 class LimitsInterceptor(Interceptor):
@@ -137,9 +144,9 @@ class LimitsInterceptor(Interceptor):
         if key:
             self._concurrency.release(key)
 
-    def _charge(self, client: str, key: str, count: int) -> Admission:
-        """Admit as many of ``count`` requests as fit into the bucket of ``key``."""
-        admitted = min(count, int(self._rate - self._buckets.add(key, 0)))
+    def _charge(self, client: str, key: str, count: int, is_whole: bool = False) -> Admission:
+        """Admit as many of ``count`` requests as fit into the bucket of ``key``, or else all of them."""
+        admitted = count if is_whole else min(count, max(0, int(self._rate - self._buckets.add(key, 0))))
         level = self._buckets.add(key, admitted)
         if admitted == count:
             return Admission(count)

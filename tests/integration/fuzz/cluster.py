@@ -52,6 +52,7 @@ from interbank.v1 import (
     oidc_pb2_grpc,
     operator_pb2_grpc,
     passkey_pb2_grpc,
+    payment_group_pb2_grpc,
     payment_pb2_grpc,
     payment_recall_pb2_grpc,
     payout_pb2_grpc,
@@ -104,6 +105,7 @@ from nodes.gateway.services.member_banks.registration import BankRegistrationSer
 from nodes.gateway.services.operations.service import OperatorService
 from nodes.gateway.services.payment_recalls.service import PaymentRecallService
 from nodes.gateway.services.payments.files import FileService
+from nodes.gateway.services.payments.groups import PaymentGroupService
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.payouts.service import PayoutService
@@ -196,6 +198,7 @@ SERVICES = {
         "interbank.v1.CheckoutService",
         "interbank.v1.FeedService",
         "interbank.v1.FileService",
+        "interbank.v1.PaymentGroupService",
         "interbank.v1.WebhookService",
         "interbank.v1.RegistryService",
         "interbank.v1.CustomerService",
@@ -606,7 +609,7 @@ class FuzzCluster:
 
     # -- wiring -----------------------------------------------------------------
 
-    def _gateway_services(self) -> ServiceRegistry:
+    def _gateway_services(self) -> ServiceRegistry:  # noqa: PLR0915 - one for each service
         services: Any = ServiceRegistry()
         audit_log: Any = _NullAuditLog()
         # The token of the calls has no session, since a fuzzed logout would end it.
@@ -631,6 +634,9 @@ class FuzzCluster:
         registry = self.access.registry
         file_pb2_grpc.add_FileServiceServicer_to_server(
             FileService(self.gateway, audit_log, registry, "INR", UTC), services
+        )
+        payment_group_pb2_grpc.add_PaymentGroupServiceServicer_to_server(
+            PaymentGroupService(self.gateway, audit_log), services
         )
         feed_pb2_grpc.add_FeedServiceServicer_to_server(
             FeedService(access.authenticator, self.gateway, audit_log, UTC, registry), services

@@ -285,6 +285,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
             "FileService/ResolveAccounts",
             "FileService/RegisterFile",
             "FileService/FindOutcomes",
+            "PaymentGroupService/PayGroup",
             "PaymentService/LookUpPayee",
         )
         for row in (

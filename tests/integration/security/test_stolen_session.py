@@ -67,7 +67,7 @@ READS = names("""
     FeedService/ListEvents FeedService/WatchEvents FeedService/GetStatements FileService/ResolveAccounts
     FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
     ApiKeyService/GetCurrentApiKey FeedService/GetDailySales PaymentService/LookUpPayee
-    CashService/ListDrawers PayoutService/GetPayoutStatus
+    CashService/ListDrawers PayoutService/GetPayoutStatus PaymentGroupService/GetPaymentGroup
 """)
 LOGOUT, ACCEPT = "PaymentService/Logout", "ProposalService/AcceptProposal"
 PROTECTIVE = names("""
@@ -466,6 +466,7 @@ def test_an_old_password_and_a_live_session_move_no_money_and_create_no_access(g
         (WATCH, {}, CODE.PERMISSION_DENIED),
         ("PayoutService/RequestPayout", PAYEE | {"password": "alice123"}, CODE.PERMISSION_DENIED),  # a merchant
         ("PaymentService/PayMany", {"payments": [payment()]}, CODE.PERMISSION_DENIED),
+        ("PaymentGroupService/PayGroup", {"idempotency_key": "loot"}, CODE.PERMISSION_DENIED),
         ("PasskeyService/CompletePasskeyLogin", {"credential": thief.sign(login_options)}, CODE.PERMISSION_DENIED),
         (
             "PasskeyService/AddPasskey",

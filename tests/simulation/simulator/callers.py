@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict, Superseded
+from nodes.core.coordinator import BankUnknown, Decided, Superseded
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import IdempotencyKey, Kind, Transaction
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GATEWAY, USERS, Message

@@ -13,11 +13,11 @@ from nodes.core.coordinator import (
     BankUnavailable,
     BankUnknown,
     Decided,
-    IdempotencyConflict,
     Overloaded,
     Superseded,
     WrongClock,
 )
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import (
     AttemptKey,
     Decision,

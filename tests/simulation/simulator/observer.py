@@ -11,8 +11,9 @@ from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthentic
 from interbank.models import PaymentOrder, PaymentView
 from interbank.outbox import EXPIRES_AFTER_S, OutboxItem, OutboxState
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import BankUnknown, Decided, IdempotencyConflict
+from nodes.core.coordinator import BankUnknown, Decided
 from nodes.core.history.hash_chain import ChainHead
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import AttemptKey, Decision, IdempotencyKey, Outcome, Reason, Transaction
 from nodes.core.settlement import Window

@@ -39,8 +39,8 @@ from nodes.core.coordinator import (
     RecordConflict,
     WrongClock,
 )
-from nodes.core.coordinator import IdempotencyConflict as GatewayConflict
 from nodes.core.coordinator import Overloaded as GatewayOverloaded
+from nodes.core.idempotency import IdempotencyConflict as GatewayConflict
 from nodes.core.models import Transaction
 from nodes.core.validation import format_payment_id
 from tests.simulation.simulator.disk import Disk, Killed, make_image

@@ -14,6 +14,7 @@ from interbank.v1 import (
     checkout_pb2,
     file_pb2,
     passkey_pb2,
+    payment_group_pb2,
     payment_pb2,
     payout_pb2,
 )
@@ -23,6 +24,7 @@ from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.gateway.services.credentials.api_keys import ApiKeyService
 from nodes.gateway.services.credentials.passkeys import PasskeyService
 from nodes.gateway.services.payments.files import FileService
+from nodes.gateway.services.payments.groups import PaymentGroupService
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import RpcError
@@ -77,6 +79,7 @@ class Services(Switch):
             account_pb2: AccountService(gateway.engine, gateway.submitter),
             file_pb2: FileService(gateway.engine, gateway.audit, gateway.registry, "INR", UTC),
             payout_pb2: PayoutService(gateway.engine, gateway.audit, gateway.access, gateway.submitter),
+            payment_group_pb2: PaymentGroupService(gateway.engine, gateway.audit),
             payment_pb2: self.payments,
             checkout_pb2: self.checkout,
             admin_pb2: gateway.admin,

@@ -13,7 +13,7 @@ from interbank.names import fold_user, format_transaction_id, is_user_name, spli
 from interbank.v1 import member_bank_pb2 as pb
 from interbank.v1 import payment_pb2
 from interbank.v1.operator_pb2 import SearchPaymentsRequest
-from nodes.bank_history.queries import took_part
+from nodes.bank_history.queries import reason_for_bank, took_part
 from nodes.core.kinds import CUSTOMER_TRANSFERS, INHERITING, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.settlement import Window, accounts_as_paid
@@ -96,8 +96,8 @@ def _add_payment(response: pb.ListBankPaymentsResponse, decision: Decision, wind
         payee_account=payee,
         amount_minor=transaction.amount_minor,
     )
-    if decision.reason and transaction.payer_bank == transaction.payee_bank:
-        payment.reason = payment_pb2.DeclineReason.ValueType(decision.reason)
+    if reason := reason_for_bank(decision):
+        payment.reason = payment_pb2.DeclineReason.ValueType(reason)
     if transaction.reference and transaction.kind in INHERITING:
         payment.original_transaction_id = format_transaction_id(*transaction.reference)
     if initiator == BY_OPERATOR:  # Its memo is a note of the operator's staff.

@@ -18,7 +18,8 @@ from interbank.money import format_money
 from nodes.common.scheduling.pacing import paced
 from nodes.core.closed_loop.batches import Batch, Row, account_of, is_final_decline
 from nodes.core.closed_loop.payouts import Payout
-from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict
+from nodes.core.coordinator import Decided, RecordConflict
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine

@@ -21,7 +21,7 @@ from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import checkout_pb2_grpc
 from nodes.common.clock import clock
 from nodes.core import mandates
-from nodes.core.coordinator import IdempotencyConflict
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import LOST_MEMO, UNKNOWN_USER, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import (
     LINKS_PER_QUERY_MAX,

@@ -17,10 +17,9 @@ from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.common.scheduling.read_scheduler import QueueFull
 from nodes.core.coordinator import PendingAttempt
-from nodes.core.heuristic import AttemptState, InDoubtStatus, Resolution, ResolutionError, heuristic_decision
+from nodes.core.heuristic import InDoubtStatus, Resolution, ResolutionError
 from nodes.core.history.records import Recovery
 from nodes.core.kinds import GATEWAY_ONLY
-from nodes.core.ledger import Hold, counterparty_bank
 from nodes.core.models import BY_OPERATOR, AttemptKey, Decision, Transaction
 from nodes.core.roles import Role
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
@@ -42,8 +41,7 @@ from nodes.gateway.services.operations import actions
 from nodes.gateway.services.operations.figures import Figures
 from nodes.gateway.services.operations.in_doubt import (
     OPERATOR_RETRY_AFTER_S,
-    find_prepared,
-    read_bank_record,
+    prepare_rulings,
     validate_justification,
 )
 from nodes.gateway.services.payments.codec import keys_from_request
@@ -70,7 +68,6 @@ from nodes.wire.codec import (
     clearing_from_proto,
     head_from_proto,
     head_to_proto,
-    hold_from_proto,
     key_from_proto,
     keys_from_proto,
     reference_to_proto,
@@ -385,23 +382,9 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
         return pb.ResolveInDoubtResponse()
 
     async def _resolve(self, request: pb.ResolveInDoubtRequest, key: AttemptKey) -> None:
-        records = await self._participant_records(request.bank, key)
-        states = {bank: AttemptState(record.state) if record else None for bank, record in records.items()}
-        holds = {
-            bank: hold_from_proto(record)
-            for bank, record in records.items()
-            if record and states[bank] is not AttemptState.ABORTED
-        }
-        # A decision has one set of terms. A compromised bank must not get its own terms recorded as another bank's
-        # debt.
-        if request.commit and len({_terms(bank, hold) for bank, hold in holds.items()}) > 1:
-            message = (
-                f"{' and '.join(holds)} report different amounts or terms, so the transaction can only be aborted"
-            )
-            raise FailedPrecondition(message)
         resolution = Resolution(*key.key, key.epoch, request.commit, request.actor, request.reason, clock.now_us())
         try:
-            await self._engine.resolve(resolution, heuristic_decision(resolution, holds), states)
+            await self._engine.resolve(await prepare_rulings(self._engine, request.bank, resolution))
         except ResolutionError as error:
             raise FailedPrecondition(str(error)) from error
         details = {
@@ -411,12 +394,6 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
             "reason": request.reason,
         }
         self._audit.record(current_caller(), "resolve", **describe(request.transaction) | details)
-
-    async def _participant_records(self, bank: str, key: AttemptKey) -> dict[str, bank_pb2.BankTransaction | None]:
-        """Return each participant's record of an attempt that ``bank`` has prepared."""
-        prepared = await find_prepared(self._engine, bank, key)
-        others = filter(None, map(counterparty_bank, (prepared.debit_account, prepared.credit_account)))
-        return {bank: prepared} | {other: await read_bank_record(self._engine, other, key) for other in others}
 
 
 def _ledger_from_proto(bank: str, report: bank_pb2.CompareHeadsResponse) -> LedgerSummary:
@@ -430,13 +407,6 @@ def _ledger_from_proto(bank: str, report: bank_pb2.CompareHeadsResponse) -> Ledg
         clearing_from_proto(report.ledger),
         keys_from_proto(report.in_doubt[:IN_DOUBT_MAX]),
     )
-
-
-def _terms(bank: str, hold: Hold) -> tuple[object, ...]:
-    """Return what the holds of one attempt have in common at both of its banks."""
-    banks = (counterparty_bank(each) or bank for each in (hold.debit_account, hold.credit_account))
-    amounts = hold.amount_minor, hold.released_minor, hold.currency
-    return *banks, *amounts, hold.kind, hold.reference, hold.expires_at_us, hold.mandate, hold.mandate_terms
 
 
 async def _traces(

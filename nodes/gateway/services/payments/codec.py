@@ -5,6 +5,7 @@ from collections.abc import Iterable
 
 from msgspec import json
 
+from interbank.group_ids import format_group_id, is_leg_id, leg_index
 from interbank.names import format_transaction_id
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import PendingAttempt
@@ -81,6 +82,9 @@ def payment_to_proto(
     if user == transaction.initiator and (transaction.metadata or transaction.key_text):
         message.metadata.update(metadata_of(transaction))
         message.idempotency_key = transaction.key_text
+    if user in (transaction.initiator, BY_OPERATOR) and is_leg_id(transaction.payment_id):
+        message.group_id, message.leg_index = format_group_id(*transaction.key), leg_index(transaction.payment_id)
+        message.group_key, message.idempotency_key = transaction.key_text, ""
     if transaction.mandate:
         message.mandate_id = format_mandate_id(transaction.mandate)
     elif transaction.request_key:

@@ -13,9 +13,9 @@ from interbank.sanitize import validate_memo
 from interbank.v1 import file_pb2 as pb
 from interbank.v1 import file_pb2_grpc, payment_pb2
 from nodes.common.clock import clock
-from nodes.core.coordinator import is_repeat_of
 from nodes.core.history.hash_chain import HASH_BYTES
 from nodes.core.history.records import RegisteredFile
+from nodes.core.idempotency import is_repeat_of
 from nodes.core.models import Decision, IdempotencyKey
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState

@@ -17,9 +17,10 @@ transaction therefore calls `find_earlier` first, and resolves a retry from the 
 recorded.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from interbank.group_ids import LEGS_MAX, is_last_leg, leg_index, sibling_id
 from interbank.money import format_money
 from interbank.names import (
     TRANSACTION_ID_PREFIX,
@@ -31,7 +32,9 @@ from interbank.names import (
     parse_transaction_id,
     payment_id_from_key,
 )
-from nodes.core.coordinator import IdempotencyConflict, PendingAttempt, RecordConflict
+from nodes.core.coordinator import PendingAttempt, RecordConflict
+from nodes.core.groups import first_leg_key, group_of
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.kinds import APPROVALS, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.settlement import Window
@@ -149,7 +152,26 @@ async def find_payment(state: GatewayState, selector: Selector, user: str) -> _R
     own_key = selector.payment_id, user
     if selector.matches(own_key) and own_key in state.coordinator.contradicted:
         raise rejection_error(RecordConflict(state.coordinator.contradicted[own_key]))
+    if selector.matches(own_key) and await find_legs(state, first_leg_key(own_key)):
+        # NOT_FOUND would tell the caller that it is safe to pay again.
+        raise invalid_fields((selector.field, "this is the key of a payment group, so look up that group instead"))
     raise _missing(state, selector, user)
+
+
+async def find_legs(state: GatewayState, leg: IdempotencyKey) -> Sequence[Decision] | Sequence[PendingAttempt]:
+    """Return the decided or in-flight legs of the group of any ``leg``, in order, or nothing if there are none."""
+    leg_id, payer = first = group_of(leg)
+    if pending := state.coordinator.in_flight.get(first):
+        return list(pending.legs)
+    found = await state.store.decisions_between([(leg_id, sibling_id(leg_id, LEGS_MAX, is_last=True))])
+    legs = sorted((it for it in found if it.transaction.initiator == payer), key=_position)
+    # After a recovery without the commit log, the key can also have stray declined legs from an earlier attempt.
+    legs = [it for it in legs if it.is_committed] or legs
+    return legs[: next((count for count, it in enumerate(legs, 1) if _position(it)[1]), None)]
+
+
+def _position(leg: Decision) -> tuple[int, bool]:
+    return leg_index(leg.transaction.payment_id), is_last_leg(leg.transaction.payment_id)
 
 
 async def find_original(state: GatewayState, kind: Kind, key: IdempotencyKey, selector: Selector) -> Transaction:

@@ -162,7 +162,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
     def parse_payment(self, request: pb.PayRequest, caller: Caller) -> Transaction:
         """Validate a forwarded `Pay` request, and return its payment for `start_payments`. Raises `RpcError`."""
         assert caller.principal is not None
-        _refuse_batch_with_passkey(caller.principal)
+        refuse_batch_with_passkey(caller.principal)
         return parse_own_payment(request, caller.principal, request.end_to_end_id)
 
     def start_payments(self, payments: Sequence[tuple[Transaction, pb.PayRequest, Caller, Finish]]) -> None:
@@ -189,7 +189,7 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         self, request_iterator: AsyncIterator[pb.PayManyRequest], context: Context
     ) -> AsyncIterator[pb.PayManyResponse]:
         """Start payments as they arrive, and send their results in batches as they are decided."""
-        _refuse_batch_with_passkey(current_principal())
+        refuse_batch_with_passkey(current_principal())
         user_window = self._user_windows.setdefault(current_principal().user, _FlowWindow())
         stream = _PaymentStream(self._access.authenticator, self._engine, self._audit, user_window, self._stopping)
         reader = asyncio.create_task(stream.read(request_iterator))
@@ -494,9 +494,12 @@ def parse_own_payment(
     return payment
 
 
-def _refuse_batch_with_passkey(principal: Principal) -> None:
+def refuse_batch_with_passkey(principal: Principal) -> None:
+    """Raise `PermissionDenied` if the session could send several payments only by signing each of them."""
     if principal.needs_passkey:
-        raise PermissionDenied("a passkey can confirm only one payment at a time: use an API key to send batches")
+        raise PermissionDenied(
+            "a passkey can confirm only one payment at a time: use an API key to send batches and groups"
+        )
 
 
 def _respond(request: pb.PayRequest, answer: Answer) -> pb.PayResponse | RpcError:

@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from nodes.core import mandates
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import IdempotencyConflict, Request, Superseded
+from nodes.core.coordinator import Request, Superseded
 from nodes.core.follow_ons import capture_of, refund_of
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, DecisionMessage, Kind, Period, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of, request_expiry_of

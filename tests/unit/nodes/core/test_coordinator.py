@@ -11,12 +11,12 @@ from nodes.core.coordinator import (
     Decided,
     DiskFull,
     Effects,
-    IdempotencyConflict,
     Overloaded,
     RecordConflict,
     Request,
 )
-from nodes.core.heuristic import AttemptState, Resolution, ResolutionError, infer_transaction
+from nodes.core.heuristic import AttemptState, Resolution, ResolutionError, Ruling, infer_transaction
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.ledger import Hold
 from nodes.core.models import (
     LOST_MEMO,
@@ -89,7 +89,7 @@ class Gateway:
         resolution = Resolution(*KEY, epoch, commit, "eve", "restored", 1)
         banks = {"HDFC": AttemptState.PREPARED, "ICICI": AttemptState.PREPARED} | states
         try:
-            self.coordinator.resolve(resolution, heuristic(commit, epoch), banks, self.disk.get(KEY))
+            self.coordinator.resolve([Ruling(resolution, heuristic(commit, epoch), banks)], self.disk)
         except ResolutionError as error:
             return str(error), self.end_batch()
         return "", self.end_batch()

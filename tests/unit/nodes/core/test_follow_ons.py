@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.coordinator import Decided, IdempotencyConflict, Request
+from nodes.core.coordinator import Decided, Request
 from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, Kind, Prepare, Reason, Transaction
 from nodes.gateway.batch import Begin, Now, Voted, process_batch

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodes.audit import follow_ons as audit
 from nodes.core import mandates
 from nodes.core.consent import fingerprint
-from nodes.core.coordinator import IdempotencyConflict
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import Consent, Kind, MandateTerms, Period, Prepare, Reason, Transaction
 from nodes.core.payment_requests import approval_of, request_paid_by
 from nodes.core.users.passkeys import digest_transaction

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.coordinator import Request
-from nodes.core.heuristic import AttemptState, Resolution
+from nodes.core.heuristic import AttemptState, Resolution, Ruling
 from nodes.core.models import (
     LOST_MEMO,
     AttemptKey,
@@ -42,7 +42,9 @@ class Gateway:
     async def resolve(self, commit, transaction):
         resolution = Resolution(*transaction, commit, "eve", "restored", 5)
         banks = dict.fromkeys(PAYMENT.banks, AttemptState.PREPARED)
-        result = await self.process(Resolve(resolution, implied_decision(resolution), banks, lambda _: None))
+        result = await self.process(
+            Resolve([Ruling(resolution, implied_decision(resolution), banks)], lambda _: None)
+        )
         [(_, error)] = result.resolutions
         return str(error or "")
 

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
-from nodes.core.coordinator import IdempotencyConflict
 from nodes.core.history.replay import RecoveryError
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import DecisionMessage, Prepare, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.recovery.replay import Heads

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from interbank.blocking import run_without_loop
 from nodes.bank import batch as bank_batch
-from nodes.core.coordinator import Decided, IdempotencyConflict, RecordConflict, Request
+from nodes.core.coordinator import Decided, RecordConflict, Request
 from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.history.records import ClientReceipt
 from nodes.core.history.replay import RecoveryError
+from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import AttemptKey, Contradiction, DecisionMessage, Outcome, Prepare, Reason, Transaction
 from nodes.core.users.registry import StoredPassword

@@ -1,7 +1,6 @@
 """A copy of the commit log ends early: surviving ledgers rescue what they prove, and the rest is listed."""
 
 import shutil
-from contextlib import contextmanager
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -19,32 +18,11 @@ from tests.support.checkout import reason_of
 from tests.support.databases import alter
 from tests.support.every_kind import close, settle
 from tests.support.in_process_cluster import BANKS
+from tests.support.recovery_site import gains, read_dropped, unshipped
 from tests.support.recovery_site import original as original
-from tests.support.recovery_site import read_dropped
 from tests.support.recovery_site import site as site
 
 pytestmark = pytest.mark.slow
-
-
-@contextmanager
-def unshipped(site, *lost):
-    """Yield the running nodes, and then lose the gateway's host, except for an earlier copy of its log."""
-    shipped = shutil.copytree(site.root / "commit-log", site.root / "shipped")
-    with site.running() as nodes:
-        yield nodes
-    site.lose("commit-log", "logs"), site.suffer(**dict.fromkeys(("gateway", *lost), "lost"))
-    shipped.rename(site.root / "commit-log")
-
-
-def gains(site):
-    """Return the change of each customer's balance since the log was shipped, after a full audit."""
-    after = site.contents()
-    return {
-        f"{user}@{bank}": change
-        for bank in BANKS
-        for user in ("alice", "bob")
-        if (change := after[bank][user] - site.before[bank][user])
-    }
 
 
 @pytest.fixture
