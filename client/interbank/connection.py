@@ -30,7 +30,7 @@ REQUEST_ID_KEY = "x-request-id"
 """The metadata key that carries a call's request ID. The gateway sends it when it accepts a stream."""
 
 _CERTIFICATE_FAILURES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED)
-_TIMEOUT_MAX_S = 1e9
+TIMEOUT_MAX_S = 1e9
 """gRPC treats an infinite deadline, or one in 300 years, as expired."""
 _GEVENT_THREADS_MAX = 64
 _LOCK_POLL_S = 0.005
@@ -219,7 +219,7 @@ class Connection:
         _active_pids.append(pid := os.getpid())
         try:
             if not self._is_closed:
-                timeout = default_deadline_s(request) if timeout is None else min(timeout, _TIMEOUT_MAX_S)
+                timeout = default_deadline_s(request) if timeout is None else min(timeout, TIMEOUT_MAX_S)
                 return _run_blocking(partial(get_method(), request, timeout=timeout, **options))
         except ValueError:  # raised by gRPC, before it sends, if another thread has closed the channel
             if not self._is_closed:

@@ -20,6 +20,7 @@ from interbank.names import TRANSACTION_ID_PREFIX, format_transaction_id, parse_
 
 LEGS_MIN, LEGS_MAX = 2, 100
 GROUP_ID_PREFIX = "grp_"
+GROUP_ID_RULE = f"must be a complete and unchanged ID that begins with {GROUP_ID_PREFIX}"
 
 _HASH_BYTES, _STEM_BYTES = 9, 15
 _LAST = 0x80

@@ -19,11 +19,14 @@ from interbank.errors import (
     ResourceExhausted,
     Unavailable,
 )
+from interbank.groups import GroupOrder, GroupResult
 from interbank.models import PaymentOrder, PaymentResult, TransactionResult
 from interbank.request_builders import TransactionRequest, batched_size
 from interbank.resolver import resolve
 
 Answer = PaymentResult | ClientError
+type AnyRequest = PaymentOrder | TransactionRequest | GroupOrder
+type AnyResult = PaymentResult | TransactionResult | GroupResult
 
 _BACKOFF = wait_random_exponential(multiplier=0.1, max=1.0)
 _LAST_START = 0.9
@@ -97,8 +100,8 @@ def _after_lost_attempt(error: ClientError) -> OutcomeUnknown:
     return unknown
 
 
-class Attempts[Request: PaymentOrder | TransactionRequest, Result: PaymentResult | TransactionResult]:
-    """Tracks the attempts to make a group of payments with distinct IDs.
+class Attempts[Request: AnyRequest, Result: AnyResult]:
+    """Tracks the attempts to make several payments with distinct IDs.
 
     ``remaining`` contains the payments that need another attempt. ``unknown`` contains the IDs of the payments for
     which the client has received no response, including in earlier calls.
@@ -141,7 +144,7 @@ class Attempts[Request: PaymentOrder | TransactionRequest, Result: PaymentResult
         return error.for_payment(request.payment_id)
 
 
-def unwrap[Result: PaymentResult | TransactionResult](answer: Result | ClientError) -> Result:
+def unwrap[Result: AnyResult](answer: Result | ClientError) -> Result:
     """Return ``answer`` if it is a result, or raise it if it is an error."""
     if isinstance(answer, ClientError):
         raise answer

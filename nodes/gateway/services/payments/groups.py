@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from interbank.group_ids import (
-    GROUP_ID_PREFIX,
+    GROUP_ID_RULE,
     LEGS_MAX,
     LEGS_MIN,
     is_leg_id,
@@ -127,9 +127,7 @@ def _parse_selector(request: pb.GetPaymentGroupRequest, user: str) -> tuple[str,
     if request.idempotency_key:
         raise invalid_fields(("group_id", "must be empty if you identify the group by its idempotency key"))
     if (first := parse_group_id(request.group_id)) is None:
-        raise invalid_fields(
-            ("group_id", f"must be a complete and unchanged ID that begins with {GROUP_ID_PREFIX}")
-        )
+        raise invalid_fields(("group_id", GROUP_ID_RULE))
     return "group_id", first
 
 
