@@ -11,8 +11,10 @@ not confirm. That is a credit:
 
 Members repeat their top-ups, so in the last two cases, two different references of the bank settle the doubt.
 
-Many banks issue no statement for a day without entries, so a day that may merely have been skipped raises no
-doubt, unless a credit from before it has the same reference of the bank.
+Many banks issue no statement for a day without entries, so days that may merely have been skipped are common. A
+credit that has moved across such a day, on which an equal amount arrived, leaves the same statements as a repeated
+top-up. It is therefore doubted only if it has the same reference of the bank or, without references, follows the
+recorded credit sooner than a weekly top-up would.
 
 The balance cannot reveal the move of a credit that no statement has counted, such as one that a step back has
 kept. An equal credit is doubted if it has the same reference of the bank or, without references, is close in date.
@@ -30,6 +32,8 @@ RECENT_DAYS = 90
 """For how long a correction, a skipped day or an uncounted credit holds up repeated top-ups."""
 _MOVED_DAYS = 14
 """How far a bank may move a credit that has no reference of its own. A monthly top-up is further from the last."""
+_CROSSED_DAYS = 5
+"""The same across a skipped day. Weekly top-ups are six days apart if a holiday has delayed the first."""
 
 
 class NewCredits(NamedTuple):
@@ -78,19 +82,19 @@ def find_doubted(
         bank_keys = defaultdict[object, set[str]](set)
         for record in unconfirmed:
             bank_keys[_undated(record)].add(bank_key_of(record))
-        before_gap = {
-            (_undated(record), bank_key_of(record))
-            for record in records
-            if record.booking_date <= part.skipped_through and record.id not in part.part_ids
-        }
+        before_gap = defaultdict[object, list[BankTransfer]](list)
+        for record in records:
+            if record.booking_date <= part.skipped_through and record.id not in part.part_ids:
+                before_gap[_undated(record)].append(record)
         uncounted = defaultdict[object, list[BankTransfer]](list)
         for record in elsewhere:
             if "" < part.counted_from <= record.booking_date and not (record.is_counted or record.text_digest):
                 uncounted[_undated(record)].append(record)
         for credit in part.credits:
             undated, bank_key = _undated(credit), bank_key_of(credit)
-            has_moved = bool(bank_key) and (undated, bank_key) in before_gap
-            has_moved |= any(_may_have_moved(it, credit) for it in uncounted[undated])
+            days = _CROSSED_DAYS if credit.booking_date > part.skipped_through else None
+            has_moved = any(_may_have_moved(it, credit, days) for it in before_gap[undated])
+            has_moved |= any(_may_have_moved(it, credit, _MOVED_DAYS) for it in uncounted[undated])
             if has_moved or undated in lacked or _may_be_among(bank_key, bank_keys[undated]):
                 yield credit.id
 
@@ -99,11 +103,12 @@ def _undated(transfer: BankTransfer) -> tuple[int, str, str]:
     return transfer.signed_minor, transfer.currency, transfer.reference
 
 
-def _may_have_moved(record: BankTransfer, credit: BankTransfer) -> bool:
+def _may_have_moved(record: BankTransfer, credit: BankTransfer, days: int | None) -> bool:
+    """Return whether the bank's references are equal or, without them, whether the dates are within ``days``."""
     old_key, new_key = bank_key_of(record), bank_key_of(credit)
     if old_key and new_key:
         return old_key == new_key
-    return credit.booking_date <= add_days(record.booking_date, _MOVED_DAYS)
+    return days is not None and credit.booking_date <= add_days(record.booking_date, days)
 
 
 def _may_be_among(bank_key: str, others: Collection[str]) -> bool:

@@ -436,16 +436,14 @@ def test_the_member_of_a_skipped_day_whose_entries_cancel_is_credited_once_it_is
     ("numbers", "bank_references", "expected"),
     [
         ((70, 72), ("", ""), "SKIPS_DAYS 0"),
-        ((0, 0), ("", ""), "N"),
-        ((0, 0), ("1", ""), "N"),
+        ((0, 0), ("", ""), "D"),
+        ((0, 0), ("1", ""), "D"),
         ((0, 0), ("1", "1"), "D"),
         ((0, 0), ("1", "2"), "N"),
         ((70, 71), ("", ""), "N"),
     ],
 )
-def test_only_the_banks_numbers_or_references_hold_a_credit_after_a_skipped_day(
-    numbers, bank_references, expected
-):
+def test_a_skipped_credit_does_not_hide_an_equal_one_that_has_moved(numbers, bank_references, expected):
     first, second = (
         entry("anna", 12, day, bank_reference=it) for day, it in zip((4, 6), bank_references, strict=True)
     )
@@ -456,15 +454,17 @@ def test_only_the_banks_numbers_or_references_hold_a_credit_after_a_skipped_day(
 @pytest.mark.parametrize(
     ("day", "bank_references", "expected"),
     [
-        (7, ("", ""), "N"),
-        (7, ("1", ""), "N"),
-        (7, ("", "1"), "N"),
+        (7, ("", ""), "D"),
+        (7, ("1", ""), "D"),
+        (7, ("", "1"), "D"),
+        (9, ("", ""), "D"),
+        (10, ("", ""), "N"),
         (7, ("1", "2"), "N"),
         (7, ("1", "1"), "D"),
         (19, ("1", "1"), "D"),
     ],
 )
-def test_the_banks_reference_reveals_an_entry_that_has_moved_beyond_a_skipped_day(day, bank_references, expected):
+def test_an_entry_that_has_moved_beyond_a_skipped_day_and_the_next_is_not_credited(day, bank_references, expected):
     first, second = (
         entry("anna", 12, on, bank_reference=it) for on, it in zip((4, day), bank_references, strict=True)
     )
@@ -476,7 +476,7 @@ def test_the_banks_reference_reveals_an_entry_that_has_moved_beyond_a_skipped_da
 def test_weekly_top_ups_are_credited_at_a_bank_that_skips_empty_days_and_gives_no_numbers():
     account, letters = Account(), ""
     for week in range(260):
-        day = str(date(2022, 1, 4) + timedelta(weeks=week))
+        day = str(date(2022, 1, 4) + timedelta(weeks=week, days=week % 10 == 0))  # Some fall on a holiday.
         top_up = replace(A, booking_date=day)
         letters += account.upload(part(20 * week, top_up, opening_date=day, closing_date=day))
     assert letters == "N" * 260

@@ -70,14 +70,15 @@ async def test_a_skipped_day_whose_entries_cancel_is_named_and_then_credited(off
     assert (office.bank.gains(), await office.unmatched()) == ([10000, 1200], [])
 
 
-async def test_a_day_that_may_be_skipped_is_named_and_holds_no_repeated_top_up(office):
-    await upload(office, camt.file_of(camt.booking("2026-06-01", "12", ALICE), last=MON))
+@pytest.mark.parametrize(("day", "state"), [(MON, State.POSSIBLE_DUPLICATE), ("2026-06-01", State.CREDITED)])
+async def test_a_day_that_may_be_skipped_is_named_and_hides_no_moved_entry(office, day, state):
+    await upload(office, camt.file_of(camt.booking(day, "12", ALICE), last=MON))
     wednesday = camt.file_of(camt.booking(WED, "12", ALICE), camt.booking(WED, "5", BOB), opening="12")
     found = await preview(office, wednesday)
     assert [*found.skipped_days] == [pb.StatementGap(first_date=TUE, last_date=TUE)]
     _, details = await office.describe(await office.request_for(read(wednesday)))
     assert any(TUE in detail[1] for detail in details if isinstance(detail, WarningDetail))
-    assert await upload(office, wednesday) == [State.CREDITED] * 2
+    assert await upload(office, wednesday) == [state, State.CREDITED]
 
 
 @pytest.mark.parametrize(("reference", "state"), [("A1", State.POSSIBLE_DUPLICATE), ("A2", State.CREDITED)])
