@@ -172,8 +172,8 @@ class RegisterFileRequest(_message.Message):
     dry_run: _builtins.bool
     """If true, the gateway performs the checks and responds as usual, but does not record the file."""
     payments_sha256: _builtins.bytes
-    """For a request without `rows`, a SHA-256 hash of the file's payments that does not depend on their order, IDs
-    or formatting. Optional.
+    """A SHA-256 hash of the file's payments that does not depend on their order, IDs or formatting. Optional. It
+    reveals a second export that has given every row a new end-to-end ID.
     """
     dates_sha256: _builtins.bytes
     """A SHA-256 hash like `payments_sha256` that also covers the payments' execution dates. Leave it empty if the
@@ -201,10 +201,9 @@ class RegisterFileRequest(_message.Message):
     @_builtins.property
     def end_to_end_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """All end-to-end IDs in `payment_hashes`, if there are at most 1,000 different ones. Optional. The gateway then
-        looks them up in an index, instead of reading all of the user's payments. It does not if many of them are
-        numbers. A number also matches an earlier ID with leading zeros or a final `.0`. An ID such as `2027-01`
-        and one that a spreadsheet has saved as a date, such as `Jan 27`, match if the payment is recent.
-        So do IDs that differ only in case.
+        recognizes an earlier ID in any case of letters. An ID such as `2027-01` and one that a spreadsheet has saved
+        as a date, such as `Jan 27`, then match if the payment is recent. A number always matches an earlier ID with
+        leading zeros or a final `.0`.
         """
 
     @_builtins.property

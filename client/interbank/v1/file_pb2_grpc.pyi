@@ -55,7 +55,9 @@ class FileServiceStub:
 
     - The payment is recent, and either has the row's end-to-end ID, or one of the two has none.
     - The payment is recent, has the row's memo, and was made on or after the row's `execution_date`.
+    - The payment is recent, and a recent file has the same `payments_sha256` and `dates_sha256`.
     - The payment has the row's end-to-end ID and its memo.
+    - The payment has lost both in a recovery, no equal payment has followed it, and the row has an ID.
 
     For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
     repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
@@ -99,7 +101,9 @@ class FileServiceAsyncStub(FileServiceStub):
 
     - The payment is recent, and either has the row's end-to-end ID, or one of the two has none.
     - The payment is recent, has the row's memo, and was made on or after the row's `execution_date`.
+    - The payment is recent, and a recent file has the same `payments_sha256` and `dates_sha256`.
     - The payment has the row's end-to-end ID and its memo.
+    - The payment has lost both in a recovery, no equal payment has followed it, and the row has an ID.
 
     For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
     repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.
@@ -152,7 +156,9 @@ class FileServiceServicer(metaclass=_abc_1.ABCMeta):
 
         - The payment is recent, and either has the row's end-to-end ID, or one of the two has none.
         - The payment is recent, has the row's memo, and was made on or after the row's `execution_date`.
+        - The payment is recent, and a recent file has the same `payments_sha256` and `dates_sha256`.
         - The payment has the row's end-to-end ID and its memo.
+        - The payment has lost both in a recovery, no equal payment has followed it, and the row has an ID.
 
         For 15 seconds after the call, no other file of the user can take over the rows. While you pay the file,
         repeat the call every 5 seconds, and before you send a row again that a bank or the gateway could not take.

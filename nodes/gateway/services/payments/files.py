@@ -112,11 +112,15 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         positions = range(request.first_position, request.first_position + len(request.payment_hashes))
         if request.force or file.is_forced or not await has_unpaid(self._engine, file.user, file.name, positions):
             return 0
-        # For a file that is resumed, every payment since its first attempt is recent.
-        check = RowCheck(self._engine, file.user, request, file.registered_at_us - RECENT_US, self._time_zone)
         newest, obstacle = request.resume_at, ""
-        if not newest or (lease.checking is None and not request.dry_run):
-            rival = await self._leases.find_rival(file.user, lease)
+        is_start = not newest or (lease.checking is None and not request.dry_run)
+        rival = await self._leases.find_rival(file.user, lease) if is_start else ""
+        # For a file that is resumed, every payment since its first attempt is recent.
+        since_us = file.registered_at_us - RECENT_US
+        # A rival has been registered once it has paid its rows, so this read must follow the one above.
+        original = await self._engine.query(lambda state: state.store.find_equal_file(file, since_us))
+        check = RowCheck(self._engine, file.user, request, since_us, self._time_zone, is_copy=bool(original))
+        if is_start:
             is_in_flight, newest = await check.look_in_flight()
             lease.checking, lease.has_others = newest, False
             if rival:
@@ -125,7 +129,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
                 obstacle = "a payment with the payee and the amount of a row is waiting for a bank"
         repeats = await check.find_repeats(newest, lease.checked)
         if repeats.earlier:
-            raise self._refuse_repeats(repeats, request)
+            raise self._refuse_repeats(repeats, request, original)
         if obstacle:
             self._release(file, request)
             raise Unavailable(f"{obstacle}; submit this file again later", retry_after_s=RETRY_AFTER_S)
@@ -169,13 +173,17 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             raise idempotency_conflict("sha256", message)
         return known, has_outcomes
 
-    def _refuse_repeats(self, repeats: Repeats, request: pb.RegisterFileRequest) -> RpcError:
+    def _refuse_repeats(
+        self, repeats: Repeats, request: pb.RegisterFileRequest, original: RegisteredFile | None
+    ) -> RpcError:
         count = len(repeats.earlier)
         is_complete = not repeats.resume_at and len(request.payment_hashes) >= request.count
+        advice = "; remove what has been paid, and give a new payment its own end-to-end ID"
+        if original:
+            advice = f", and the same payments were submitted as {original.name!r}; remove what has been paid"
         message = (
             f"{'' if is_complete else 'at least '}{count:,} of the file's rows {'has' if count == 1 else 'have'}"
-            " the payee and the amount of a payment that you have already made; remove what has been paid, and"
-            " give a new payment its own end-to-end ID"
+            f" the payee and the amount of a payment that you have already made{advice}"
         )
         violations = [("force", message), ("payments", _join_ranges(list(repeats.earlier)))]
         for position, decision in islice(repeats.earlier.items(), _REPEATS_NAMED_MAX):

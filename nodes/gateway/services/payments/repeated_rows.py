@@ -4,12 +4,15 @@ A row *repeats* a payment of its user that has the same payee and amount, if one
 
     the payment is   and
     ---------------  ----------------------------------------------------------------------------------------
-    recent           one of the two has no end-to-end ID, or both have the same in any case of letters, or a
-                     spreadsheet may have turned one into the other, as `2027-01` into `Jan 27`
+    recent           one of the two has no end-to-end ID, or both have the same, or a spreadsheet may have
+                     turned one into the other, as `2027-01` into `Jan 27`
+    recent           the file is a *copy*: a recent file has the same payments, apart from their IDs and order
     recent           has the same memo, and was not made before the row's execution date, because a program
                      that exports a pain.001 file again may give every row a new ID
     of any age       has the same end-to-end ID and the same memo
+    of any age       has lost both in a recovery, and no equal payment has followed it, and the row has an ID
 
+The case of an ID does not count, and the index of IDs therefore cannot find the payments.
 Rows arrive as hashes, so that a large file needs few calls, each of which searches the user's payments.
 """
 
@@ -18,7 +21,7 @@ import time
 from collections.abc import Iterable, Iterator
 from datetime import date, datetime, tzinfo
 from functools import partial
-from itertools import chain, zip_longest
+from itertools import zip_longest
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -26,7 +29,7 @@ from msgspec.structs import replace
 from interbank.file_registration import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
 from interbank.v1 import file_pb2 as pb
 from nodes.core.closed_loop.batches import SAVED_DATE, ZERO_DECIMALS
-from nodes.core.models import Decision, IdempotencyKey, Kind, Transaction
+from nodes.core.models import LOST_MEMO, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -42,10 +45,7 @@ _WHOLE_NUMBER = re.compile(r"([0-9]+)([.,]0+)?")
 _TYPED_DATE = re.compile(r"[0-9]{4}[/-][0-9]{1,2}([/-][0-9]{1,2})?|[0-9]{1,2}[/-]([0-9]{1,2}|[0-9]{4})")
 """An ID that a spreadsheet turns into a `SAVED_DATE`."""
 _PADDED_DIGITS_MAX = 15
-_ID_LENGTH_MAX = 35
-_LOOKUPS_MAX = 1000
-"""Each spelling costs a lookup in each node of the index that a search visits."""
-_STEP_ROWS = 500
+_STEP_ROWS, _SUCCESSOR_ROWS = 500, 10
 _POSITION_BYTES = 4
 """The length of the position with which a `file_payment_id` ends."""
 
@@ -67,9 +67,16 @@ class RowCheck:
     """Compares the rows of one request with the user's payments. Those since ``since_us`` are recent."""
 
     def __init__(
-        self, engine: PaymentEngine, user: str, request: pb.RegisterFileRequest, since_us: int, time_zone: tzinfo
+        self,
+        engine: PaymentEngine,
+        user: str,
+        request: pb.RegisterFileRequest,
+        since_us: int,
+        time_zone: tzinfo,
+        *,
+        is_copy: bool,
     ) -> None:
-        self._engine, self._user, self._request = engine, user, request
+        self._engine, self._user, self._request, self._is_copy = engine, user, request, is_copy
         self._since_us, self._time_zone = since_us, time_zone
         self._own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
         self._transfers = {row.transfer_hash for row in request.rows}
@@ -97,18 +104,18 @@ class RowCheck:
         A row that has its own outcome is no repeat, because sending that row again pays nothing.
         """
         latest: dict[_Trait, Decision] = {}
-        rests = dict.fromkeys(self._list_queries(), range(newest, checked, -1))
-        stop_s, resume_at, has_others = time.monotonic() + SCAN_S, newest, False
-        while resume_at and (resume_at == newest or time.monotonic() < stop_s):
-            query = max(rests, key=lambda it: rests[it].start if rests[it] else 0)
-            decisions, rests[query] = await self._engine.read(partial(_search, query, rests[query]))
-            for decision in decisions:
-                if self._counts(payment := decision.transaction):
-                    has_others = True
-                    for trait in self._traits_of(payment, is_recent=decision.decided_at_us >= self._since_us):
-                        if trait not in latest or latest[trait].sequence < decision.sequence:
-                            latest[trait] = decision
-            resume_at = max(rest.start if rest else 0 for rest in rests.values())
+        query, rest = self._select(terms.by_payers([self._user])), range(newest, checked, -1)
+        if not (self._digests and self._request.rows):
+            query = replace(query, decided_from_us=self._since_us)
+        stop_s, has_others = time.monotonic() + SCAN_S, False
+        while rest and (rest.start == newest or time.monotonic() < stop_s):
+            decisions, rest = await self._engine.read(partial(_search, query, rest, _STEP_ROWS))
+            for decision in (decision for decision in decisions if self._counts(decision.transaction)):
+                has_others = True
+                is_recent = decision.decided_at_us >= self._since_us
+                for trait in self._traits_of(decision.transaction, is_recent=is_recent):
+                    if trait not in latest and not (trait[0] == "rescued" and await self._has_successor(decision)):
+                        latest[trait] = decision
         earlier: dict[int, Decision] = {}
         for position, traits, due in self._list_rows() if latest else ():
             for trait in filter(latest.__contains__, traits):
@@ -117,7 +124,19 @@ class RowCheck:
         for page in pages(list(earlier)):
             for position in await _find_decided(self._engine, self._user, self._request.name, page):
                 del earlier[position]
-        return Repeats(earlier, resume_at, has_others)
+        return Repeats(earlier, rest.start if rest else 0, has_others)
+
+    async def _has_successor(self, decision: Decision) -> bool:
+        """Return whether the user has since paid the same amount to the same payee, as in her next payroll."""
+        payment, rest = decision.transaction, range(self._engine.coordinator.last_sequence, decision.sequence, -1)
+        payee = terms.by_counterparty(self._user, payment.payee, payment.payee_bank)
+        query = self._select(payee, terms.by_amount(payment.amount_minor, ""))
+        while rest:
+            decisions, rest = await self._engine.read(partial(_search, query, rest, _SUCCESSOR_ROWS))
+            later = (found.transaction for found in decisions if self._counts(found.transaction))
+            if _hash_transfer(payment) in map(_hash_transfer, later):
+                return True
+        return False
 
     def _counts(self, payment: Transaction) -> bool:
         is_of_user = payment.payer == self._user and payment.kind is Kind.PAYMENT
@@ -130,16 +149,16 @@ class RowCheck:
             traits = [("id", digest, 0)] if digest else []
             if row is not None:
                 transfer, memo = row.transfer_hash, row.memo_hash
-                traits += (
-                    [("id and memo", digest, memo), ("no id", transfer, 0)] if digest else [("any", transfer, 0)]
-                )
+                if digest:
+                    traits += ("id and memo", digest, memo), ("no id", transfer, 0), ("rescued", transfer, 0)
+                if self._is_copy or not digest:
+                    traits.append(("any", transfer, 0))
                 if row.execution_date:
                     traits.append(("memo", transfer, memo))
             yield position, traits, "" if row is None else row.execution_date
 
     def _traits_of(self, payment: Transaction, *, is_recent: bool) -> Iterator[_Trait]:
-        payee = f"{payment.payee}@{payment.payee_bank}"
-        transfer = hash_transfer(payee, payment.amount_minor)
+        payee, transfer = f"{payment.payee}@{payment.payee_bank}", _hash_transfer(payment)
         if self._transfers and transfer not in self._transfers:
             return
         memo, has_id = hash_memo(payment.memo, payment.creditor_reference), is_end_to_end_id(payment.end_to_end_id)
@@ -147,19 +166,26 @@ class RowCheck:
             yield from (("any", transfer, 0), ("memo", transfer, memo))
             if not has_id:
                 yield "no id", transfer, 0
-            for text in (*self._list_cases(payment.end_to_end_id), *self._list_conversions(payment.end_to_end_id)):
+            for text in self._list_conversions(payment.end_to_end_id):
                 if (digest := hash_payment(payee, payment.amount_minor, text)) in self._digests:
                     yield "id", digest, 0
-        for spelling in _spellings(payment.end_to_end_id, _PADDED_DIGITS_MAX) if has_id else ():
+        elif payment.memo == LOST_MEMO:
+            yield "rescued", transfer, 0
+        for spelling in self._list_spellings(payment.end_to_end_id) if has_id else ():
             if (digest := hash_payment(payee, payment.amount_minor, spelling)) in self._digests:
                 yield "id and memo", digest, memo
                 if is_recent:
                     yield "id", digest, 0
 
-    def _list_cases(self, end_to_end_id: str) -> set[str]:
-        """Return how the file may write an ID in another case. A large file sends only the hashes of its IDs."""
+    def _list_spellings(self, end_to_end_id: str) -> set[str]:
+        """Return how the file may write an ID: in another case, or with 7, 007 and 7.0 as one number."""
+        if number := _WHOLE_NUMBER.fullmatch(end_to_end_id):
+            digits = number[1].lstrip("0") or "0"
+            padded = (digits.zfill(width) for width in range(len(digits), _PADDED_DIGITS_MAX + 1))
+            return {end_to_end_id, *padded, *(digits + decimals for decimals in ZERO_DECIMALS)}
+        # A large file sends only the hashes of its IDs.
         named = self._by_folded_id.get(end_to_end_id.casefold(), end_to_end_id)
-        return {named, end_to_end_id.upper(), end_to_end_id.lower()} - {end_to_end_id}
+        return {end_to_end_id, named, end_to_end_id.upper(), end_to_end_id.lower()}
 
     def _list_conversions(self, end_to_end_id: str) -> list[str]:
         """Return the file's IDs that a spreadsheet may have made of an ID, or that it may have turned into it."""
@@ -167,21 +193,9 @@ class RowCheck:
             return self._saved_dates
         return self._typed_dates if self._typed_dates and _is_saved_date(end_to_end_id) else []
 
-    def _list_queries(self) -> list[terms.Query]:
-        """Return the searches that together find every payment that a row can repeat."""
-        user = self._user
-
-        def select(clause: terms.Clause) -> terms.Query:
-            return terms.user_query(user, clause, lambda it: it.is_committed and it.kind is Kind.PAYMENT)
-
-        every = select(terms.by_payers([user]))
-        recent = replace(every, decided_from_us=self._since_us)
-        if not (self._digests and self._request.rows):
-            return [recent]
-        ids = {spelling for text in self._request.end_to_end_ids for spelling in _spellings(text, _ID_LENGTH_MAX)}
-        if not 0 < len(ids) <= _LOOKUPS_MAX:
-            return [every]
-        return [recent, select(tuple(chain.from_iterable(terms.by_end_to_end_id(text, user) for text in ids)))]
+    def _select(self, *clauses: terms.Clause) -> terms.Query:
+        categories = terms.categories_where(lambda it: it.is_committed and it.kind is Kind.PAYMENT)
+        return terms.Query(clauses, categories, self._user)
 
     def _day_of(self, decision: Decision) -> date:
         return datetime.fromtimestamp(decision.decided_at_us // 1_000_000, self._time_zone).date()
@@ -204,18 +218,13 @@ def _is_saved_date(end_to_end_id: str) -> bool:
     return SAVED_DATE.fullmatch(end_to_end_id.casefold().replace(" ", "")) is not None
 
 
-def _spellings(end_to_end_id: str, width_max: int) -> set[str]:
-    """Return an ID as a spreadsheet may save it, in which 7, 007 and 7.0 are one number."""
-    if not (number := _WHOLE_NUMBER.fullmatch(end_to_end_id)):
-        return {end_to_end_id}
-    digits = number[1].lstrip("0") or "0"
-    padded = (digits.zfill(width) for width in range(len(digits), width_max + 1))
-    return {end_to_end_id, *padded, *(digits + decimals for decimals in ZERO_DECIMALS)}
+def _hash_transfer(payment: Transaction) -> int:
+    return hash_transfer(f"{payment.payee}@{payment.payee_bank}", payment.amount_minor)
 
 
-async def _search(query: terms.Query, sequences: range, state: ReadState) -> Found:
+async def _search(query: terms.Query, sequences: range, limit: int, state: ReadState) -> Found:
     newest = min(sequences.start, state.last_sequence)
-    return await search(state.store, query, range(newest, sequences.stop, -1), _STEP_ROWS)
+    return await search(state.store, query, range(newest, sequences.stop, -1), limit)
 
 
 async def _find_decided(engine: PaymentEngine, user: str, name: str, positions: list[int]) -> list[int]:

@@ -483,8 +483,9 @@ async def test_an_equal_file_has_the_same_user_and_either_the_bytes_or_the_payme
     await gateway.store.commit(
         GatewayChanges(files=[dated, later, replace(dated, user="bob", registered_at_us=13)])
     )
-    find, new = (await gateway.restart()).find_equal_file, replace(dated, sha256=b"n" * 32)
-    assert await find(new, 10) == await find(replace(dated, payments_sha256=b"q"), 10) == dated
+    find, new = (await gateway.restart()).find_equal_file, replace(dated, name="new", sha256=b"n" * 32)
+    assert await find(new, 10) == await find(replace(dated, name="new", payments_sha256=b"q"), 10) == dated
+    assert await find(dated, 10) is None
     assert await find(new, 11) is await find(replace(new, payments_sha256=b"q"), 0) is None
     assert await find(replace(new, dates_sha256=b""), 0) == later
 

@@ -6,13 +6,14 @@ from functools import cache
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from interbank import DuplicateFile, FailedPrecondition, OutcomeUnknown, Unavailable, file_payer
 from interbank.file_payer import FilePayer
 from interbank.file_registration import FILE_LEASE_S, hash_payment
 from interbank.models import PaymentResult
 from nodes.common.clock import clock
-from nodes.core.models import Consent
+from nodes.core.models import LOST_MEMO, Consent
 from nodes.core.validation import parse_payment
 from nodes.gateway.services.payments import file_leases, files, repeated_rows
 from nodes.rpc.errors import RpcError
@@ -21,6 +22,7 @@ from tests.support.payment_files import pain001_file
 
 SALARIES = ["bob@HDFC,10,S-1", "bob@HDFC,20,S-2", "bob@HDFC,30,S-3"]
 CORRECTED = ["bob@HDFC,10,S-1", "bob@HDFC,25,S-2", "Bob@hdfc,30.00,S-3"]
+EXPORTED_AGAIN = ["Bob@hdfc,30.00,T-1", "bob@HDFC,20,T-2", "bob@HDFC,10,T-3"]
 HOUR_S = 3600
 PAID, REFUSED = [10], {"refused": [2]}
 
@@ -97,10 +99,10 @@ def wait(monkeypatch):
     return passed.append
 
 
-@pytest.fixture(params=["by index", "by scan", "in parts"])
+@pytest.fixture(params=["with its IDs", "only with hashes", "in parts"])
 def any_size(request, monkeypatch):
     """Make a small file take the paths of a large one."""
-    if request.param == "by scan":
+    if request.param == "only with hashes":
         monkeypatch.setattr(file_payer, "FILE_IDS_MAX", 0)
     if request.param == "in parts":
         monkeypatch.setattr(file_payer, "FILE_ROWS_MAX", 2)
@@ -146,25 +148,72 @@ async def test_a_row_is_not_paid_again_after_the_case_of_its_id_has_changed(serv
         ("NOTPROVIDED,Wages", "NOTPROVIDED,Wages", 121, PAID),
         ("S-1,", ",", 0, REFUSED),
         (",", "S-1,", 0, REFUSED),
-        ("S-1,Salary", "S-2,Salary", 0, PAID),
+        ("S-1,Salary", "S-2,Salary", 119, REFUSED),
+        ("S-1,Wages", "S-2,Wages", 121, PAID),
+        ("S-1,Invoice 1", "S-2,Invoice 2", 0, PAID),
         ("S-1,December", "S-1,Salary", 73, REFUSED),
         ("S-1,December", "S-1,January", 121, PAID),
         ("S-1,Salary 12", "S-1,SALARY  12", 24 * 800, REFUSED),
-        ("Pay-Bob,Salary", "pay-Bob,Salary", 73, REFUSED),
-        ("pay-bob,Wages", "PAY-BOB,Wages", 121, PAID),
+        ("Pay-Bob,Salary", "pay-Bob,Pay", 73, REFUSED),
+        ("Pay-McBob,Salary", "pay-mcBob,Salary", 24 * 800, REFUSED),
         ("007,", "7,", 24 * 800, REFUSED),
-        ("2027-01,Salary", "Jan 27,Salary", 73, REFUSED),
-        ("2027-01-29,Salary", "29.01.2027,Salary", 0, REFUSED),
-        ("Jan-27,Salary", "01/2027,Salary", 0, REFUSED),
+        ("2027-01,Salary", "Jan 27,Pay", 73, REFUSED),
+        ("2027-01-29,Salary", "29.01.2027,Pay", 0, REFUSED),
+        ("Jan-27,Salary", "01/2027,Pay", 0, REFUSED),
         ("2027-01,Salary", "Feb 27,Salary", 121, PAID),
-        ("2027-01-28,Wages", "2027-01-29,Wages", 24, PAID),
-        ("28.01.2027,Wages", "29.01.2027,Wages", 24, PAID),
+        ("2027-01-28,Wages", "2027-01-29,Bonus", 24, PAID),
+        ("28.01.2027,Wages", "29.01.2027,Bonus", 24, PAID),
     ],
 )
 async def test_an_equal_payment_counts_by_its_age_id_and_memo(services, wait, first, second, hours, result):
     await submit(services, "a", [f"bob@HDFC,10.00,{first}"])
     wait(hours * HOUR_S)
     assert await submit(services, "b", [f"bob@HDFC,10,{second}"]) == result
+
+
+async def test_a_second_export_with_new_ids_is_refused_until_it_is_forced(services, wait, any_size):
+    await submit(services, "a", SALARIES)
+    wait(73 * HOUR_S)
+    await services.fail_over()
+    lines = [2] if any_size == "in parts" else [2, 3, 4]
+    assert await submit(services, "b", EXPORTED_AGAIN, dry_run=True) == {"refused": lines}
+    assert await submit(services, "b", EXPORTED_AGAIN) == {"refused": lines}
+    assert "'a'" in services.refusal
+    assert await submit(services, "b", EXPORTED_AGAIN, force=True) == [30, 20, 10]
+
+
+async def test_of_two_exports_with_other_ids_only_one_is_paid_even_if_it_is_the_second(services, wait):
+    assert await submit(services, "a", SALARIES, stop_after=0) == []
+    assert await submit(services, "b", EXPORTED_AGAIN) == "waits"
+    wait(FILE_LEASE_S)
+    assert await submit(services, "b", EXPORTED_AGAIN) == [30, 20, 10]
+    assert await submit(services, "a", SALARIES) == {"refused": [2, 3, 4]}
+
+
+async def test_a_file_that_was_declined_can_be_exported_again(services):
+    await services.gateway.change("alice", limits={"per_payment_minor": 1})
+    assert await submit(services, "a", SALARIES) == []
+    await services.gateway.change("alice", limits={"per_payment_minor": 10**6})
+    assert await submit(services, "b", EXPORTED_AGAIN) == [30, 20, 10]
+
+
+async def test_a_new_id_makes_a_new_payment_in_a_file_that_is_no_copy_even_if_it_is_resumed(services):
+    await submit(services, "a", SALARIES)
+    assert await submit(services, "b", EXPORTED_AGAIN[:2], stop_after=1) == [30]
+    assert await submit(services, "b", EXPORTED_AGAIN[:2]) == [20]
+
+
+@pytest.mark.usefixtures("any_size")
+async def test_a_payment_that_has_lost_its_id_and_memo_counts_until_an_equal_one_is_made(services, wait):
+    order = parse_payment(payment()["payment_id"], ("alice@HDFC", "bob@HDFC"), 1000, "INR", "", "")
+    paying = asyncio.create_task(services.gateway.engine.pay(replace(order, memo=LOST_MEMO), Consent("", b"", 0)))
+    await submit(services, "other", ["bob@HDFC,11,X"])
+    await paying
+    wait(121 * HOUR_S)
+    assert await submit(services, "a", ["bob@HDFC,10,S-1,January"]) == REFUSED
+    assert await submit(services, "a", ["bob@HDFC,10,S-2,February"], force=True) == PAID
+    wait(121 * HOUR_S)
+    assert await submit(services, "b", ["bob@HDFC,10,S-3,March"]) == PAID
 
 
 async def test_an_old_payment_is_found_behind_newer_ones(services, wait, any_size):
@@ -255,6 +304,8 @@ async def test_the_first_part_is_checked_again_once_a_later_one_has_waited(
     monkeypatch.setattr(file_payer, "FILE_ROWS_MAX", 2)
     assert await submit(services, "b", SALARIES[2:], stop_after=0) == []
     assert await submit(services, "a", SALARIES, waiting=waiting) == result
+    if result == REFUSED:
+        assert await submit(services, "a", SALARIES[1:]) == [20, 30], "a refusal does not use up the name"
 
 
 @pytest.mark.usefixtures("any_size")
