@@ -8,10 +8,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
-from importlib import import_module
 from typing import Any, Self, cast
 
 import grpc
+lazy from gevent.threadpool import ThreadPool  # only for a program that already uses gevent
 
 from interbank.deadlines import default_deadline_s
 from interbank.errors import GATEWAY, ClientClosed, NotStarted, Unavailable, from_rpc_error
@@ -102,7 +102,7 @@ def _run_blocking[Response](call: Callable[[], Response]) -> Response:
 @cache
 def _gevent_pool(hub: object, _pid: int) -> Any:
     # Not the hub's own pool: slow payments would fill its ten threads, which also resolve host names.
-    return import_module("gevent.threadpool").ThreadPool(_GEVENT_THREADS_MAX, hub)
+    return ThreadPool(_GEVENT_THREADS_MAX, hub)
 
 
 def trace_metadata() -> tuple[tuple[str, str], ...]:

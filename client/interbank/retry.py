@@ -70,6 +70,11 @@ def policy(timeout: float, only: type[ClientError] = ClientError) -> dict[str, A
     }
 
 
+def retrying(timeout: float, only: type[ClientError] = ClientError) -> Retrying:
+    """Return a function that calls its first argument with the others, and retries as `policy` says."""
+    return Retrying(**policy(timeout, only))
+
+
 def call_with_retries[Response](call: Callable[[], Response], timeout: float) -> Response:
     """Repeat an idempotent call after transient errors, for ``timeout`` seconds.
 
@@ -86,7 +91,7 @@ def call_with_retries[Response](call: Callable[[], Response], timeout: float) ->
             raise
 
     try:
-        return Retrying(**policy(timeout))(attempt)
+        return retrying(timeout)(attempt)
     except NotStarted as error:
         if is_unknown:
             raise _after_lost_attempt(error) from error

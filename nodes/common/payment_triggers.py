@@ -14,10 +14,8 @@ import time
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # Every command imports this module, and most of them need no models.
-    from nodes.core.models import IdempotencyKey
+lazy from nodes.core.models import IdempotencyKey
 
 ANYONE = ""
 """As the initiator in a trigger's key, this matches every user."""

@@ -9,13 +9,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Self
+from typing import Self
+
+lazy import rich.progress
+lazy from rich.console import Console
 
 from interbank.sanitize import escape_unprintable
-
-if TYPE_CHECKING:
-    import rich.progress
-
 
 _MESSAGE_DELAY_S = 1.0
 _FIRST_ESTIMATE_S = 2.0
@@ -127,17 +126,14 @@ class Progress:
                 sys.stderr.flush()
 
     def _start_display(self) -> rich.progress.Progress:
-        from rich import progress  # noqa: PLC0415
-        from rich.console import Console  # noqa: PLC0415
-
-        columns: list[progress.ProgressColumn] = []
+        columns: list[rich.progress.ProgressColumn] = []
         if self._total:
-            columns.append(progress.BarColumn(20))
+            columns.append(rich.progress.BarColumn(20))
         if self._total and not self._label:  # An estimate has a percentage instead, because its unit is arbitrary.
-            columns.append(progress.MofNCompleteColumn())
-        display = progress.Progress(
+            columns.append(rich.progress.MofNCompleteColumn())
+        display = rich.progress.Progress(
             *columns,
-            progress.TextColumn("{task.description}", markup=False),
+            rich.progress.TextColumn("{task.description}", markup=False),
             console=Console(stderr=True),
             auto_refresh=False,
             transient=True,

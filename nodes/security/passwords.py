@@ -21,6 +21,7 @@ from cryptography.exceptions import InvalidKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from nacl.bindings import crypto_pwhash_str_verify, crypto_pwhash_STRBYTES
 from nacl.exceptions import InvalidkeyError
+lazy from zxcvbn.frequency_lists import FREQUENCY_LISTS
 
 
 class _Cost(NamedTuple):
@@ -145,8 +146,6 @@ def dummy_hash(like: str) -> str:
 
 @cache
 def _common_passwords() -> frozenset[str]:
-    from zxcvbn.frequency_lists import FREQUENCY_LISTS  # noqa: PLC0415 - takes 40 ms, and is rarely needed
-
     return frozenset(FREQUENCY_LISTS["passwords"])
 
 

@@ -5,10 +5,9 @@ Programs decide by a warning's code. Its text is only for people, and may be rew
 
 from dataclasses import dataclass
 from enum import StrEnum, auto
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
-if TYPE_CHECKING:  # `cluster status` and the supervisor import this module, and do not load protobuf.
-    from interbank.v1.operator_pb2 import GetStatusResponse
+lazy from interbank.v1.operator_pb2 import GetStatusResponse
 
 NEW_DISK_ADVICE = "With the package, `sudo cluster install` prepares a new disk"
 

@@ -19,6 +19,9 @@ from nodes.http_server.server import WebServer
 from nodes.web.customers.app import serve_customers
 from nodes.web.options import ConsoleOptions, console_options
 
+# This code controls the supervisor, so a console for customers must never load it.
+lazy from nodes.web.staff.app import serve_everyone
+
 _Serve = Callable[[ConsoleOptions, WebServer, Gateway, asyncio.Event], Awaitable[None]]
 
 
@@ -37,15 +40,9 @@ def main(**values: Any) -> None:
     clock.start(options.max_clock_offset, options.clock_fault)
     scale_deadlines(options.payment_timeout)
     exit_with_parent(options.lifeline_fd)
-    serve = serve_customers if options.customers_only else _import_staff_console()
-    sys.exit(run_node(lambda stop: _run(options, serve, stop)))
-
-
-def _import_staff_console() -> _Serve:
-    """Import the code that controls the supervisor, which a console for customers must never load."""
     with quick_imports():
-        from nodes.web.staff.app import serve_everyone
-    return serve_everyone
+        serve = serve_customers if options.customers_only else serve_everyone
+    sys.exit(run_node(lambda stop: _run(options, serve, stop)))
 
 
 async def _run(options: ConsoleOptions, serve: _Serve, stop: asyncio.Event) -> None:

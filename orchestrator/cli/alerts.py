@@ -1,11 +1,17 @@
 """`cluster alerts`: check that alerts reach a person."""
 
+lazy import asyncio
+
 import click
 
 from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
+lazy from orchestrator.admin.monitoring.drift import check_changed_settings
+lazy from orchestrator.config.alert_urls import explain_silence, read_alert_urls
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.supervisor.alerts import deliver, locate
 
 
 @click.group(cls=Group)
@@ -26,13 +32,6 @@ def send_test(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster alerts test
     """
-    import asyncio
-
-    from orchestrator.admin.monitoring.drift import check_changed_settings
-    from orchestrator.config.alert_urls import explain_silence, read_alert_urls
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.supervisor.alerts import deliver, locate
-
     config = load_config(folder.config)
     if config.deployment:
         raise CommandError("an exported cluster has no supervisor to send alerts: use the Prometheus rules")

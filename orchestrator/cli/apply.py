@@ -4,7 +4,6 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,11 +11,19 @@ from orchestrator.cli.options import by_option, folder_option, lifeline_option, 
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import OUTCOME_UNKNOWN
-
-if TYPE_CHECKING:
-    from interbank.v1.admin_pb2 import AppliedChange
-    from orchestrator.admin.registry.apply import Applied
-    from orchestrator.config.topology import ClusterConfig
+lazy from interbank import OutcomeUnknown, TlsError, Unavailable
+lazy from interbank.errors import SnapshotExpired
+lazy from interbank.v1.admin_pb2 import AppliedChange
+lazy from nodes.control.client import SupervisorNotRunning, fetch_nodes, send_command
+lazy from nodes.telemetry.warning_codes import WarningCode
+lazy from orchestrator.admin.monitoring.drift import check_changed_settings
+lazy from orchestrator.admin.registry import apply as jobs
+lazy from orchestrator.admin.registry.apply import Applied, apply_at_start, wait_for_gateway
+lazy from orchestrator.admin.registry.settings import trust_addresses
+lazy from orchestrator.admin.registry.users import is_running
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.config.topology import ClusterConfig
+lazy from orchestrator.deploy.first_start import apply_first_start
 
 _CHANGES_SHOWN = 50
 _START_TIMEOUT_S = 30.0
@@ -83,14 +90,6 @@ def apply(
       cluster apply --dry-run
       cluster apply
     """
-    from interbank import OutcomeUnknown, TlsError, Unavailable
-    from interbank.errors import SnapshotExpired
-    from orchestrator.admin.monitoring.drift import check_changed_settings
-    from orchestrator.admin.registry.apply import apply_at_start, wait_for_gateway
-    from orchestrator.admin.registry.users import is_running
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.deploy.first_start import apply_first_start
-
     if backups and dry_run:
         raise click.UsageError("--first-start and --dry-run cannot be combined")
     if start_id and dry_run:
@@ -131,8 +130,6 @@ def apply(
 
 
 def _run_job(config: ClusterConfig, actor: str, *, add_only: bool, dry_run: bool, yes: bool) -> Applied:
-    from orchestrator.admin.registry import apply as jobs
-
     if add_only:
         return jobs.preview_additions(config, actor) if dry_run else jobs.apply_additions(config, actor)
     if dry_run:
@@ -156,8 +153,6 @@ def offer_mail(
     config: ClusterConfig, actor: str, applied: Applied, *, is_agreed: bool = False, dry_run: bool = False
 ) -> Applied:
     """Ask at a terminal whether existing addresses may become credentials, and add the outcome to ``applied``."""
-    from orchestrator.admin.registry.settings import trust_addresses
-
     if not applied.untrusted_addresses:
         return applied
     text = (
@@ -175,9 +170,6 @@ def offer_mail(
 
 def _resume_rejected_start(folder: ClusterFolder) -> None:
     """Let the supervisor finish a start that the earlier contents of the files have blocked."""
-    from nodes.control.client import SupervisorNotRunning, fetch_nodes, send_command
-    from nodes.telemetry.warning_codes import WarningCode
-
     with suppress(SupervisorNotRunning):
         if any(node.has_warning(WarningCode.APPLY_REJECTED) for node in fetch_nodes(folder.control_socket)):
             send_command(folder.control_socket, {"do": "apply"})

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -17,10 +17,13 @@ from orchestrator.cli.options import (
     output_option,
 )
 from orchestrator.output.console import print_result, render_table
-
-if TYPE_CHECKING:
-    from interbank.v1.customer_pb2 import Customer
-    from orchestrator.admin.registry.customers import CustomerClient
+lazy from interbank.lists.rows import Layout
+lazy from interbank.lists.table import Table
+lazy from interbank.v1.customer_pb2 import Customer, CustomerStatus
+lazy from nodes.core.list_limits import COMMAND_ROWS_MAX
+lazy from nodes.core.users.display_names import parse_display_name
+lazy from nodes.spreadsheets.command_files import command_choices, open_list
+lazy from orchestrator.admin.registry.customers import CustomerClient
 
 _encoding_option = click.option(
     "--encoding",
@@ -197,8 +200,6 @@ def customer_remove(*, name: str, reason: str, output: str, **options: Any) -> N
 
 
 def _connect(**options: Any) -> CustomerClient:
-    from orchestrator.admin.registry.customers import CustomerClient
-
     return CustomerClient(*find_gateway(**options))
 
 
@@ -206,12 +207,6 @@ def _read_customers(
     file: Path, columns: list[str], encoding: str, ignored: Collection[str], optional: Sequence[str] = ()
 ) -> dict[int, dict[str, str]]:
     """Map each line number to its name and subjects, by column. All are checked before any is sent."""
-    from interbank.lists.rows import Layout
-    from interbank.lists.table import Table
-    from nodes.core.list_limits import COMMAND_ROWS_MAX
-    from nodes.core.users.display_names import parse_display_name
-    from nodes.spreadsheets.command_files import command_choices, open_list
-
     with open_list(file) as content:
         table = Table(content, Layout(columns, optional, COMMAND_ROWS_MAX), command_choices(encoding, ignored))
     customers, first_lines, line = {}, dict[tuple[str, str], int](), 0
@@ -253,8 +248,6 @@ def _refuse_other_people(file: Path, customers: dict[int, dict[str, str]], enrol
 
 
 def _print(customers: Iterable[Customer], output: str) -> None:
-    from interbank.v1.customer_pb2 import CustomerStatus
-
     rows = [
         {
             "name": each.name,

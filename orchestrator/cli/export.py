@@ -4,7 +4,6 @@ import re
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -12,9 +11,19 @@ from interbank.names import fold_node, match_name
 from orchestrator.cli.options import Group, complete_node, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder, Deployment
 from orchestrator.output.console import print_result
-
-if TYPE_CHECKING:
-    from orchestrator.config.topology import ClusterConfig
+lazy from orchestrator.admin.monitoring.drift import check_changed_settings
+lazy from orchestrator.admin.registry.demo_passwords import require_safeguards
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.config.passkey_hosts import record_passkey_hosts
+lazy from orchestrator.config.topology import ClusterConfig
+lazy from orchestrator.deploy.compose import export_compose
+lazy from orchestrator.deploy.envoy import export_envoy
+lazy from orchestrator.deploy.firewall import FIREWALL_SCRIPT, needs_firewall
+lazy from orchestrator.deploy.host import export_host
+lazy from orchestrator.deploy.kubernetes import export_kubernetes
+lazy from orchestrator.deploy.processes import list_omissions
+lazy from orchestrator.deploy.remote_host import export_bank, export_operator, mark_deployed
+lazy from orchestrator.deploy.systemd import export_systemd
 
 
 class _ExportGroup(Group):
@@ -75,8 +84,6 @@ def systemd(*, target: Path | None, python: str, output: str, folder: ClusterFol
     Examples:
       cluster export systemd --python /srv/interbank/.venv/bin/python
     """
-    from orchestrator.deploy.systemd import export_systemd
-
     advice = (
         "Copy each of its subdirectories to that node's host, and run its `install` script there as root."
         " Then run the export's own `install` script as root on this host."
@@ -99,8 +106,6 @@ def compose(*, target: Path | None, image: str, output: str, folder: ClusterFold
     Examples:
       cluster export compose && cd compose && docker compose up --detach --wait
     """
-    from orchestrator.deploy.compose import export_compose
-
     advice = "Run `docker compose up --detach --wait` there."
     _deploy(partial(export_compose, image=image), folder, target or Path("compose"), output, advice)
 
@@ -126,8 +131,6 @@ def kubernetes(*, target: Path | None, image: str, namespace: str, output: str, 
     Examples:
       cluster export kubernetes --image registry.example.org/interbank:4
     """
-    from orchestrator.deploy.kubernetes import export_kubernetes
-
     if not re.fullmatch("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", namespace):
         raise click.UsageError(
             "--namespace must be 1 to 63 characters from a-z, 0-9 and -, and must not begin or end with a hyphen"
@@ -150,8 +153,6 @@ def envoy(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster export envoy && cd envoy && envoy -c envoy.yaml
     """
-    from orchestrator.deploy.envoy import export_envoy
-
     target = target or Path("envoy")
     export_envoy(_load_exportable(folder), target)
     message = f"Wrote {target}, which contains a private key. Run `envoy -c envoy.yaml` there, or restart Envoy."
@@ -173,10 +174,6 @@ def host(*, target: Path | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster export host && sudo cp host/payments.service /etc/systemd/system
     """
-    from orchestrator.admin.monitoring.drift import check_changed_settings
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.deploy.host import export_host
-
     config, target = load_config(folder.config), target or Path("host")
     # A running staff's console accepts passwords until it is restarted, so it must not be published before.
     if problem := next(check_changed_settings(config), ""):
@@ -208,9 +205,6 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
     Examples:
       cluster export operator && cd operator && cluster status
     """
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.deploy.remote_host import export_operator
-
     target = target or Path("operator")
     export_operator(load_config(folder.config), target, with_ca_key=with_ca_key)
     keys = "the private keys of the operator and the authority" if with_ca_key else "the operator's private key"
@@ -219,9 +213,6 @@ def operator(*, target: Path | None, with_ca_key: bool, output: str, folder: Clu
 
 
 def _load_exportable(folder: ClusterFolder, *, ships_users: bool = False) -> ClusterConfig:
-    from orchestrator.admin.registry.demo_passwords import require_safeguards
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     require_safeguards(config, is_export=True, ships_users=ships_users)
     return config
@@ -234,10 +225,6 @@ def _deploy(
     output: str,
     advice: str,
 ) -> None:
-    from orchestrator.config.passkey_hosts import record_passkey_hosts
-    from orchestrator.deploy.processes import list_omissions
-    from orchestrator.deploy.remote_host import mark_deployed
-
     config = _load_exportable(folder, ships_users=True)
     notes = write(config, target) or []
     ctx, directory = click.get_current_context(), folder.relative(target.resolve()) or target.resolve()
@@ -277,9 +264,6 @@ def remote_bank(*, bank: str, target: Path | None, output: str, folder: ClusterF
       cluster export SBI && scp -rp SBI sbi.example.org:
       cluster export bank SBI /mnt/sbi
     """
-    from orchestrator.deploy.firewall import FIREWALL_SCRIPT, needs_firewall
-    from orchestrator.deploy.remote_host import export_bank
-
     config = _load_exportable(folder)
     remote = {member.name: member for member in config.remote_members}
     bank = match_name(bank, remote)

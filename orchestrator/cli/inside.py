@@ -9,20 +9,18 @@ from tempfile import TemporaryDirectory
 from nodes.common.errors import CommandError
 from orchestrator.cli.main import main
 from orchestrator.config.topology import ADDRESS_OVERRIDES
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.deploy.operator_files import extend_operator_certificate, unpack
+lazy from orchestrator.deploy.pod_relay import serve_relay
+lazy from orchestrator.deploy.processes import BACKUPS_PATH
 
 
 def run(files: Path) -> None:
     """Run the command in ``sys.argv``, and exit."""
     ADDRESS_OVERRIDES.update(json.loads((files / "addresses.json").read_bytes()))
     if sys.argv[1:] == ["relay"]:
-        from orchestrator.deploy.pod_relay import serve_relay
-
         serve_relay(ADDRESS_OVERRIDES, sys.stdin.buffer, sys.stdout.buffer)
         os._exit(0)  # A thread may hold the lock of stdout.
-
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.deploy.operator_files import extend_operator_certificate, unpack
-    from orchestrator.deploy.processes import BACKUPS_PATH
 
     backups = Path(os.environ.get("CLUSTER_BACKUPS", BACKUPS_PATH))
     with TemporaryDirectory(prefix="cluster-") as directory:

@@ -3,7 +3,7 @@
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -14,10 +14,10 @@ from orchestrator.cli.installation import installation_options, read_installatio
 from orchestrator.cli.options import default_actor, output_option
 from orchestrator.install.layout import DIRECTORY, PROGRAM
 from orchestrator.output.console import print_result
-
-if TYPE_CHECKING:
-    from orchestrator.install.installer import Installer
-    from orchestrator.install.plan import Cluster, Mode, Step
+lazy from nodes.common.lock import file_lock
+lazy from orchestrator.install.installer import Installer, pack_manifests, read_keys, resolve
+lazy from orchestrator.install.plan import Cluster, Mode, Request, Stage, Step, decide, keeps_installed_site
+lazy from orchestrator.install.worker import Job
 
 _EXISTING = click.Path(path_type=Path, exists=True, file_okay=False)
 _LOCK = Path("/run/interbank-install.lock")
@@ -83,11 +83,6 @@ def install(
       sudo cluster install --from /srv/payments/campus
       sudo cluster install
     """
-    from nodes.common.lock import file_lock
-    from orchestrator.install.installer import Installer, pack_manifests, read_keys, resolve
-    from orchestrator.install.plan import Mode, Request, decide, keeps_installed_site
-    from orchestrator.install.worker import Job
-
     installation = read_installation(choices)
     if sum(map(bool, (installation, keys_file, source))) > 1:
         raise click.UsageError("give only one of --keys, --from and the options of a new installation")
@@ -152,8 +147,6 @@ def _carry_out(installer: Installer, steps: list[Step], *, yes: bool) -> None:
 
 
 def _conclude(mode: Mode, cluster: Cluster, *, has_changed: bool) -> list[str]:
-    from orchestrator.install.plan import Mode, Stage
-
     urls = " and ".join(site.url for site in cluster.publication.sites)
     state = f"{cluster.name} is running{f' at {urls}' if urls else ''}."
     if not has_changed:

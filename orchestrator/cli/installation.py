@@ -1,14 +1,12 @@
 """The options that describe a real installation, which `init` and `install` share."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from orchestrator.config.safeguards import SUGGESTED_CAP, SUGGESTED_CEILING
-
-if TYPE_CHECKING:
-    from orchestrator.config.installation import Installation
+lazy from orchestrator.config.installation import Installation
 
 _OPTIONS = (
     click.option("--name", help="The name of a real installation, which customers see on every page."),
@@ -107,8 +105,6 @@ def installation_options(command: Callable[..., None]) -> Callable[..., None]:
 
 def read_installation(choices: dict[str, Any]) -> Installation | None:
     """Convert the values of the options, or return None if none was given. Raises `click.UsageError`."""
-    from orchestrator.config.installation import Installation
-
     source_of = click.get_current_context().get_parameter_source
     given = {name for name in choices if source_of(name) is not click.core.ParameterSource.DEFAULT}
     if not given:

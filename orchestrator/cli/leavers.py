@@ -15,6 +15,13 @@ from orchestrator.cli.options import by_option, folder_option, ignore_column_opt
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import DECLINED, OK
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1 import admin_pb2 as pb
+lazy from nodes.spreadsheets.command_files import command_choices, open_list
+lazy from nodes.spreadsheets.leavers_file import read_leavers
+lazy from orchestrator.admin.client import connect_gateway
+lazy from orchestrator.admin.registry.users import confirm, require_running
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _MEMBERS_PER_CALL = 100
 
@@ -51,14 +58,6 @@ def user_leave(
       cluster user leave m4821 --reason "membership ended"
       cluster user leave --list graduates.csv --reason graduated
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1 import admin_pb2 as pb
-    from nodes.spreadsheets.command_files import command_choices, open_list
-    from nodes.spreadsheets.leavers_file import read_leavers
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.registry.users import confirm, require_running
-    from orchestrator.config.cluster_yaml import load_config
-
     if bool(names) == bool(file):
         raise click.UsageError("give either the members' user names or --list")
     leavers = [pb.Leaver(name=name) for name in names]

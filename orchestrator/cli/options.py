@@ -30,6 +30,14 @@ from orchestrator.config.paths import CONFIG_NAME, ClusterFolder, find_config, h
 from orchestrator.config.time_zone import read_time_zone
 from orchestrator.install import layout
 from orchestrator.supervisor import unit
+lazy from interbank.deadlines import scale_deadlines
+lazy from nodes.common.process import exit_with_parent
+lazy from nodes.core.closed_loop.short_references import parse_short_reference
+lazy from nodes.core.users.display_names import parse_display_name
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.config.topology import ADDRESS_OVERRIDES
+lazy from orchestrator.deploy.operator_files import refresh_export
+lazy from orchestrator.deploy.pod_relay import open_relay
 
 _SUMMARY_MAX = 1000
 _NETWORK_COMMANDS = (
@@ -87,8 +95,6 @@ def _parse_payment_id(text: str) -> str:
 
 
 def _parse_receipt_reference(text: str) -> str:
-    from nodes.core.closed_loop.short_references import parse_short_reference
-
     if text and not parse_short_reference(text):
         raise ValueError(f"{text!r} is not the six digits on a receipt, such as 664-846")
     return text
@@ -113,8 +119,6 @@ class Group(click.Group):
 
 def complete_node(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     """Return the names of the nodes that start with ``incomplete``, for shell completion."""
-    from orchestrator.config.cluster_yaml import load_config
-
     folder = ctx.params.get("folder")  # None if --file is invalid
     try:
         config = folder and load_config(folder.config)
@@ -159,9 +163,6 @@ def require_folder(file: Path) -> ClusterFolder:
 
 def adopt_deadlines(folder: ClusterFolder) -> None:
     """Scale this process's deadlines to the cluster's payment timeout. The option ``--file`` calls this."""
-    from interbank.deadlines import scale_deadlines
-    from orchestrator.config.cluster_yaml import load_config
-
     with suppress(ConfigError):  # A command that needs cluster.yaml reports its errors, and the others still work.
         scale_deadlines(load_config(folder.config).gateway.payment_timeout)
 
@@ -192,8 +193,6 @@ def _open_folder(ctx: click.Context, _: click.Parameter | None, file: Path) -> C
     if command in (*_NETWORK_COMMANDS, "retire"):
         reach_pods(ctx, folder)
     if deployment.export and command == "certs" and ctx.command.name in ("renew", "rotate", "revoke", "sign"):
-        from orchestrator.deploy.operator_files import refresh_export
-
         ctx.call_on_close(lambda: refresh_export(folder, folder.root / deployment.export))
     return folder
 
@@ -202,9 +201,6 @@ def reach_pods(ctx: click.Context, folder: ClusterFolder) -> ClusterFolder:
     """Route all calls through the operator's pod if the cluster runs on Kubernetes. Returns ``folder``."""
     if not (deployment := folder.read_deployment()) or not deployment.namespace:
         return folder
-    from orchestrator.config.topology import ADDRESS_OVERRIDES
-    from orchestrator.deploy.pod_relay import open_relay
-
     try:
         ADDRESS_OVERRIDES.update(ctx.with_resource(open_relay(deployment.namespace)))
         ctx.call_on_close(ADDRESS_OVERRIDES.clear)
@@ -387,8 +383,6 @@ dialect_option = click.option(
 
 
 def _parse_display_name(text: str) -> str:
-    from nodes.core.users.display_names import parse_display_name
-
     return parse_display_name(text)
 
 
@@ -413,8 +407,6 @@ ignore_column_option = click.option(
 
 def _exit_with_parent(_ctx: click.Context, _option: click.Parameter, lifeline_fd: int | None) -> None:
     if lifeline_fd is not None:
-        from nodes.common.process import exit_with_parent
-
         exit_with_parent(lifeline_fd)
 
 

@@ -6,6 +6,12 @@ from orchestrator.cli.options import by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.formats import pluralize
+lazy from interbank.names import normalize_bank
+lazy from interbank.v1.admin_pb2 import RetireBankRequest
+lazy from orchestrator.admin.registry.settings import note_applied
+lazy from orchestrator.admin.retire import retire_bank
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.config.topology import delivery_hint
 
 
 @click.command()
@@ -45,13 +51,6 @@ def retire(
       cluster retire SBI --dry-run
       cluster retire SBI --reason "merged into HDFC"
     """
-    from interbank.names import normalize_bank
-    from interbank.v1.admin_pb2 import RetireBankRequest
-    from orchestrator.admin.registry.settings import note_applied
-    from orchestrator.admin.retire import retire_bank
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.config.topology import delivery_hint
-
     if not (reason or dry_run):
         raise click.UsageError("give the reason for the retirement with --reason")
     try:

@@ -6,7 +6,6 @@ import signal
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import click
 
@@ -17,9 +16,15 @@ from nodes.common.errors import CommandError
 from orchestrator.cli.options import DURATION, folder_option, password_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import OK
-
-if TYPE_CHECKING:
-    from orchestrator.shell.session import Passwords
+lazy from interbank import Outbox
+lazy from interbank.failpoints import set_failpoint_hook
+lazy from nodes.common.failpoints import failpoint
+lazy from nodes.storage import enable_storage_failpoints
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.shell import repl
+lazy from orchestrator.shell.commands import Interpreter
+lazy from orchestrator.shell.parser import ParseError, ShowStatement, parse
+lazy from orchestrator.shell.session import Passwords, ShellSession, connect
 
 
 @click.command()
@@ -119,14 +124,6 @@ def shell(
       echo "history -n 5" | CLUSTER_PASSWORD=... cluster shell -u alice -o json
       cluster shell -u alice --password-file alice.key -e balance
     """
-    from interbank import Outbox
-    from interbank.failpoints import set_failpoint_hook
-    from nodes.common.failpoints import failpoint
-    from nodes.storage import enable_storage_failpoints
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.shell.commands import Interpreter
-    from orchestrator.shell.session import ShellSession, connect
-
     config = load_config(folder.config)
     wait_s = deadlines.call_s if wait_s is None else wait_s
     enable_storage_failpoints(folder.failpoint_file("shell") if config.is_test else None)
@@ -146,8 +143,6 @@ def shell(
             patience_s=0.0 if is_interactive else wait_s,
             sends_at_login=is_interactive,
         )
-        if is_interactive:
-            from orchestrator.shell import repl  # scripts do not load prompt_toolkit
         interpreter = Interpreter(
             session,
             banks=config.banks,
@@ -181,8 +176,6 @@ def shell(
 
 def _file_format(output: str, lines: tuple[str, ...]) -> str:
     """Return the format of the file that stdout is reserved for, if any. Even a greeting would spoil it."""
-    from orchestrator.shell.parser import ParseError, ShowStatement, parse
-
     for line in lines:
         with suppress(ParseError):  # reported when the line runs
             if isinstance(command := parse(line), ShowStatement) and command.file_format:
@@ -203,8 +196,6 @@ def _read_stdin() -> Iterator[str]:
 
 
 def _password_sources(user: str, given: str | None, *, is_interactive: bool) -> Passwords:
-    from orchestrator.shell.session import Passwords
-
     known = os.environ.get("CLUSTER_PASSWORD") if given is None else given
     if is_interactive:  # several users may log in, so the known password is only for the one named by -u
         return Passwords(known if user else None, user, _prompt_password, _prompt_new_password)

@@ -29,6 +29,7 @@ from nodes.common.location import parse_postgres_url
 from nodes.core.closed_loop.sepa import PAIN_VERSIONS
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
 from nodes.core.users.providers import DISCOVERY_RULE, is_endpoint
+lazy from nodes.presentation.mails import list_languages
 
 URL_FILE_PARAMETERS = ("sslrootcert", "sslcert", "sslkey", "sslcrl")
 """The parameters of a PostgreSQL URL whose values are paths."""
@@ -140,8 +141,6 @@ def validate_secret_path(value: object) -> object:
 
 def parse_language(text: str) -> str:
     """Accept the tag of a language in which the gateway can write mail."""
-    from nodes.presentation.mails import list_languages  # slow to import
-
     if text.lower() not in list_languages():
         raise ValueError(f"must be one of {', '.join(list_languages())}")
     return text.lower()

@@ -1,11 +1,7 @@
 """The checks that an exposed cluster has no test setting, and every safeguard that was not explicitly declined."""
 
-from typing import TYPE_CHECKING
-
 from nodes.common.errors import CommandError
-
-if TYPE_CHECKING:  # The options of `cluster init` need the constants below, and must load quickly.
-    from orchestrator.config.topology import ClusterConfig
+lazy from orchestrator.config.topology import ClusterConfig
 
 SUGGESTED_CAP, SUGGESTED_CEILING = "50000", "250000"
 _BANK_SUGGESTIONS = {

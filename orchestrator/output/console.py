@@ -15,6 +15,9 @@ import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import click
+lazy from rich.cells import cell_len
+lazy from rich.console import Console
+lazy from rich.text import Text
 
 from interbank.sanitize import escape_unprintable
 
@@ -91,9 +94,6 @@ def _join(cells: Sequence[str]) -> str:
 
 
 def _draw_on_terminal(padded_rows: Iterable[Sequence[str]], widths: Sequence[int]) -> Iterator[str]:
-    from rich.console import Console
-    from rich.text import Text
-
     console, terminal_width = Console(), shutil.get_terminal_size().columns
     indent = sum(width + _GAP for width in widths[:-1])
     room = terminal_width - indent - _GAP  # The margin is for currency symbols, which `fit_terminal` counts twice.
@@ -116,8 +116,6 @@ def _count_cells(text: str) -> int:
     """Return the width of ``text`` on a terminal, where a Chinese character takes two cells and an accent none."""
     if text.isascii():
         return len(text)
-    from rich.cells import cell_len
-
     return cell_len(text)
 
 

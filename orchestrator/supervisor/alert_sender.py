@@ -15,6 +15,9 @@ import ssl
 import sys
 from io import StringIO
 
+lazy import apprise
+lazy import httpx
+
 from nodes.security.outgoing_tls import accept_plain_cas
 from orchestrator.output.errors import DECLINED, OK
 
@@ -39,8 +42,6 @@ def _explain(details: str) -> str:
 
 
 def _send_message(url: str, title: str, body: str) -> str:
-    import apprise
-
     services = apprise.Apprise()
     if not services.add(url):
         return "it is not a valid Apprise URL"
@@ -54,8 +55,6 @@ def _send_message(url: str, title: str, body: str) -> str:
 
 
 def _send_heartbeat(url: str) -> str:
-    import httpx
-
     if not url.lower().startswith(("http://", "https://")):
         return "it is not an HTTP URL"
     trust = ssl.create_default_context()

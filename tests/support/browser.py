@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from playwright.sync_api import Browser, Locator, Page, Request, expect, sync_playwright
+lazy from axe_playwright_python.sync_playwright import Axe
 
 from tests.support.running_cluster import RunningCluster
 from tests.support.tools import skip_for_lack_of
@@ -72,8 +73,6 @@ def open_page(browser: Browser) -> Iterator[Callable[..., Page]]:
 
 def assert_accessible(page: Page) -> None:
     """Require that axe-core has no serious finding, in the light and in the dark scheme."""
-    from axe_playwright_python.sync_playwright import Axe  # noqa: PLC0415 - it reads half a megabyte
-
     # `Axe.run` would load the script for each scheme, and send back every result, which doubles the cost.
     if not page.evaluate("'axe' in window"):
         page.evaluate(Axe().axe_script)

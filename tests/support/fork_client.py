@@ -34,6 +34,10 @@ class Fork:
             self._connection.recv(1)  # The other end closes once it has reaped the process.
         return self.pid, int(status or signal.SIGKILL)
 
+    def close(self) -> None:
+        """Give up waiting for the process, as its parent would by exiting."""
+        self._connection.close()
+
 
 def request_fork(
     path: str,

@@ -7,6 +7,7 @@ A fork is not its caller's child, and shows the server's command line and enviro
 at those needs the marker ``real_processes``.
 """
 
+import atexit
 import inspect
 import os
 import subprocess
@@ -39,6 +40,13 @@ def install() -> None:
     subprocess.Popen._execute_child = _execute_or_fork
     os.waitpid = subprocess._del_safe.waitpid = _wait_for_child_or_fork
     os.waitid = _await_child_or_fork
+
+
+@atexit.register
+def _close_forks() -> None:
+    """Close the connections of the forks that nobody has waited for, such as a detached supervisor."""
+    for fork in _forks.values():
+        fork.close()
 
 
 def is_forking() -> bool:

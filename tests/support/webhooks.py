@@ -9,6 +9,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+# As a program, this file also runs on hosts without the rest of the tests.
+lazy from tests.support.server_thread import in_thread
+
 
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self):
@@ -50,9 +53,6 @@ def recorded(file):
 @contextmanager
 def receiving(file, tls=None):
     """Run a `Receiver` in a thread."""
-    # As a program, this file also runs on hosts without the rest of the tests.
-    from tests.support.server_thread import in_thread  # noqa: PLC0415
-
     listener = socket.create_server(("127.0.0.1", 0))
     with in_thread(Receiver(tls.wrap_socket(listener, server_side=True) if tls else listener, file)) as receiver:
         yield receiver

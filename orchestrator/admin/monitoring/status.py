@@ -5,6 +5,7 @@ import re
 import shutil
 import sys
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import asdict, replace
 
 import click
@@ -41,6 +42,9 @@ from orchestrator.output.console import render_table
 from orchestrator.output.errors import AUDIT_FAILED, NEEDS_ATTENTION
 from orchestrator.output.formats import pluralize
 from orchestrator.supervisor.unit import FINISH_UPGRADE, is_upgrade_unfinished, name_command
+lazy from orchestrator.admin.monitoring.deployment import probe_nodes
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.supervisor.lifecycle.planner import make_plan
 
 GATEWAY_DOWN = 1
 BANK_DOWN = 2
@@ -110,16 +114,9 @@ def describe_nodes(folder: ClusterFolder) -> Nodes:
 
 def _read_nodes(folder: ClusterFolder) -> Nodes:
     if folder.read_deployment():
-        from orchestrator.admin.monitoring.deployment import probe_nodes
-        from orchestrator.config.cluster_yaml import load_config
-
         return probe_nodes(load_config(folder.config))
-    try:
+    with suppress(SupervisorNotRunning):
         return fetch_nodes(folder.control_socket)
-    except SupervisorNotRunning:
-        # These take longer to import than all the rest of `status`.
-        from orchestrator.config.cluster_yaml import load_config
-        from orchestrator.supervisor.lifecycle.planner import make_plan
 
     config = load_config(folder.config).model_copy(update={"demo": False})  # The plan of a demo reads users.json.
     unchecked = Health(reason_code=ReasonCode.NOT_CHECKED, reason="not checked while the cluster is down")

@@ -16,6 +16,8 @@ from nodes.storage import database_at
 from orchestrator.config.safeguards import describe_exposure, refuse_test_settings, require_choices
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import find_demo_passwords, read_users
+lazy from interbank import ClientError
+lazy from orchestrator.admin.client import connect_gateway
 
 _NAMES_SHOWN = 10
 _CANDIDATES_MAX = 500
@@ -73,9 +75,6 @@ def _ask_gateway(
     enabling: str,
 ) -> dict[str, str] | None:
     """Return the demo passwords of ``names``, and an empty string for each other ``listed`` user who exists."""
-    from interbank import ClientError
-    from orchestrator.admin.client import connect_gateway
-
     found = {}
     with suppress(ClientError), connect_gateway(config) as gateway:
         for digest, password in passwords.items():

@@ -8,6 +8,8 @@ from pathlib import Path
 from tempfile import gettempdir
 from typing import NamedTuple
 
+lazy import psutil
+
 from nodes.common.errors import ConfigError
 from nodes.common.files import atomic_write
 from nodes.core.process_names import GATEWAY
@@ -66,8 +68,6 @@ def explain_shared_fate(config: ClusterConfig, path: Path) -> str:
 
 def is_in_memory(path: Path) -> bool:
     """Return whether ``path`` is on a file system such as tmpfs, or would be created there. Raises OSError."""
-    import psutil
-
     existing = find_existing(path)
     # Of two mounts at one place, the later hides the earlier.
     mounts = {Path(mount.mountpoint): mount for mount in psutil.disk_partitions(all=True)}

@@ -11,6 +11,14 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import AUDIT_FAILED
 from orchestrator.output.formats import pluralize
+lazy from nodes.common.progress import show_waiting
+lazy from nodes.control.codes import BackupWarning
+lazy from orchestrator.admin.money.audit import describe_money, describe_verdict
+lazy from orchestrator.admin.storage.disks import explain_misplaced_backups, record_backup_place
+lazy from orchestrator.backup.retention import Pruned, prune
+lazy from orchestrator.backup.take import announce_backup, name_target, reserve_target, take_backup
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.pki.key_file import unsaved_keys_warning
 
 
 @click.command()
@@ -92,15 +100,6 @@ def backup(
       cluster backup --into /mnt/backup --keep 5
       cluster backup --full-audit
     """
-    from nodes.common.progress import show_waiting
-    from nodes.control.codes import BackupWarning
-    from orchestrator.admin.money.audit import describe_money, describe_verdict
-    from orchestrator.admin.storage.disks import explain_misplaced_backups, record_backup_place
-    from orchestrator.backup.retention import Pruned, prune
-    from orchestrator.backup.take import announce_backup, name_target, reserve_target, take_backup
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.pki.key_file import unsaved_keys_warning
-
     if target and (into or keep):
         raise click.UsageError("DIR cannot be combined with --into or --keep")
     if previous and from_scratch:

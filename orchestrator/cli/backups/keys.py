@@ -8,6 +8,15 @@ from nodes.common.errors import CommandError
 from orchestrator.cli.options import Group, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result
+lazy from nodes.common.lock import cluster_lock
+lazy from nodes.core.process_names import GATEWAY
+lazy from orchestrator.backup.recover_cluster import stopped
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.config.topology import delivery_hint, export_hint
+lazy from orchestrator.pki.hmac_keys import write_hmac_key
+lazy from orchestrator.pki.key_file import save_keys
+lazy from orchestrator.pki.passphrase import SUFFIX, ask_passphrase
+lazy from orchestrator.supervisor.lifecycle.preflight import explain_missing_databases
 
 keys_option = click.option(
     "--keys",
@@ -42,12 +51,6 @@ def save(*, target: Path, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster keys save /media/usb/keys.gpg
     """
-    from nodes.common.lock import cluster_lock
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.config.paths import require_certificates
-    from orchestrator.pki.key_file import save_keys
-    from orchestrator.pki.passphrase import SUFFIX, ask_passphrase
-
     config = load_config(folder.config)
     require_certificates(folder)
     passphrase = ask_passphrase(target, is_new=True) if target.suffix == SUFFIX else None
@@ -80,13 +83,6 @@ def rotate(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster down && cluster keys rotate && cluster up
     """
-    from nodes.core.process_names import GATEWAY
-    from orchestrator.backup.recover_cluster import stopped
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.config.topology import delivery_hint, export_hint
-    from orchestrator.pki.hmac_keys import write_hmac_key
-    from orchestrator.supervisor.lifecycle.preflight import explain_missing_databases
-
     config = load_config(folder.config)
     require_certificates(folder)
     with stopped(folder):

@@ -4,9 +4,10 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from msgspec import to_builtins
 
 from interbank.names import fold_bank, is_user_name
 from interbank.sanitize import escape_unprintable
@@ -28,10 +29,16 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import COMMIT_LOG, ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.supervisor.unit import find_unit
-
-if TYPE_CHECKING:
-    from nodes.recovery.options import RecoveryOptions
-    from nodes.recovery.result import RecoveryResult
+lazy from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
+lazy from nodes.core.history.witness import Choice
+lazy from nodes.recovery.options import RecoveryOptions
+lazy from nodes.recovery.point_in_time.history import END_OF_BACKUP
+lazy from nodes.recovery.result import RecoveryResult
+lazy from orchestrator.backup.recover_bank import recover_bank
+lazy from orchestrator.backup.recover_cluster import recover_cluster, rehearse
+lazy from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record
+lazy from orchestrator.backup.report import describe_end, describe_next_steps, describe_plan, summarize
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _BACKUP_DIRECTORY = click.Path(path_type=Path, exists=True, file_okay=False)
 
@@ -144,9 +151,6 @@ def recover(ctx: click.Context, /, *, bank: str | None, is_rehearsal: bool, file
       cluster recover HDFC
       cluster recover --rehearse --keys keys.gpg
     """
-    from orchestrator.backup.recover_cluster import recover_cluster, rehearse
-    from orchestrator.backup.rehearsal import is_scheduled, rehearse_and_record
-
     options = read_options(values, is_rehearsal=is_rehearsal)
     if (bank or is_rehearsal) and (options.dry_run or options.to_us is not None or options.choice):
         raise click.UsageError(
@@ -190,18 +194,12 @@ def restore(**values: Any) -> None:
     Examples:
       cluster restore backups/2026-12-01T03-00-00Z
     """
-    from nodes.recovery.point_in_time.history import END_OF_BACKUP
-
     assert recover.callback is not None
     recover.callback(bank=None, is_rehearsal=False, to_us=END_OF_BACKUP, **values)
 
 
 def read_options(values: dict[str, Any], *, is_rehearsal: bool = False) -> RecoveryOptions:
     """Convert the values of the command-line options. Raises `click.UsageError`."""
-    from nodes.core.heuristic import JUSTIFICATION_MAX, is_valid_justification
-    from nodes.core.history.witness import Choice
-    from nodes.recovery.options import RecoveryOptions
-
     choices = {Choice.REPOSITORY: values.get("from_repository"), Choice.LOCAL: values.get("keep_local")}
     chosen = [choice for choice, is_chosen in choices.items() if is_chosen]
     if len(chosen) + (values["to_us"] is not None) > 1:
@@ -234,8 +232,6 @@ def _announce(line: str) -> None:
 
 
 def _confirm(plan: RecoveryResult, *, yes: bool, accepts_loss: bool, is_rehearsal: bool) -> None:
-    from orchestrator.backup.report import describe_end, describe_plan
-
     if is_rehearsal and not plan.losses:
         return  # The plan would tell the operator of consequences that a rehearsal does not have.
     for line in describe_plan(plan):
@@ -260,10 +256,6 @@ def print_recovery(
     result: RecoveryResult, output: str, *, dry_run: bool, is_rehearsal: bool = False, is_deployed: bool = False
 ) -> None:
     """Print what a recovery has done, and what the operator must still do."""
-    from msgspec import to_builtins
-
-    from orchestrator.backup.report import describe_next_steps, summarize
-
     lines = list(summarize(result, dry_run=dry_run, is_rehearsal=is_rehearsal))
     lines += () if dry_run or is_rehearsal else describe_next_steps(result, is_deployed=is_deployed)
     text = "\n".join(map(escape_unprintable, lines))
@@ -274,9 +266,6 @@ def print_recovery(
 def _recover_bank(
     ctx: click.Context, folder: ClusterFolder, bank: str, options: RecoveryOptions, output: str
 ) -> None:
-    from orchestrator.backup.recover_bank import recover_bank
-    from orchestrator.config.cluster_yaml import load_config
-
     adopt_deadlines(folder)
     config = load_config(folder.config)
     if bank not in config.banks:

@@ -9,6 +9,10 @@ from orchestrator.cli.options import by_option, folder_option, lifeline_option, 
 from orchestrator.config.paths import ClusterFolder, require_certificates
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import sigterm_as_ctrl_c
+lazy from orchestrator.admin.storage.recovery_risks import check_copies
+lazy from orchestrator.backup import ship as shipping
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.deploy.processes import BACKUPS_PATH, COMMIT_LOG_PATH
 
 
 @click.command()
@@ -66,18 +70,12 @@ def ship(
       cluster ship --check
       cluster ship --take-over
     """
-    from orchestrator.admin.storage.recovery_risks import check_copies
-    from orchestrator.backup import ship as shipping
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     if not (config.offsite or config.has_unknown_offsite):
         raise CommandError(f"there is no repository to ship to: set `backups.offsite` in {folder.config}")
     require_certificates(folder)
     backups, logs = config.backup_directory, config.commit_log_root
     if backups is None:  # The cluster is deployed.
-        from orchestrator.deploy.processes import BACKUPS_PATH, COMMIT_LOG_PATH
-
         backups, logs = Path(BACKUPS_PATH), Path(COMMIT_LOG_PATH)
     try:
         with sigterm_as_ctrl_c():

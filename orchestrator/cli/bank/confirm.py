@@ -10,6 +10,9 @@ from interbank.sanitize import escape_unprintable
 from orchestrator.cli.bank.connection import bank_options, connect
 from orchestrator.cli.options import output_option
 from orchestrator.output.console import print_result
+lazy from interbank.deadlines import deadlines
+lazy from interbank.money import format_money
+lazy from interbank.v1.member_bank_pb2 import ConfirmClaimRequest
 
 
 @click.command("confirm")
@@ -36,10 +39,6 @@ def bank_confirm(*, window: int, debtor: str, reference: str, output: str, **opt
     Examples:
       cluster bank confirm 7 ICICI --reference "RTGS 4711"
     """
-    from interbank.deadlines import deadlines
-    from interbank.money import format_money
-    from interbank.v1.member_bank_pb2 import ConfirmClaimRequest
-
     with connect(**options) as gateway:
         request = ConfirmClaimRequest(window=window, debtor=debtor, reference=reference)
         claim = gateway.call(request, deadlines.slow_call_s)

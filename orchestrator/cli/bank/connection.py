@@ -1,7 +1,7 @@
 """How a command that acts as a bank finds the bank's certificate and the gateway."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -9,10 +9,11 @@ from interbank.names import is_address_list, normalize_bank
 from orchestrator.cli.options import adopt_deadlines
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.start_script import read_start_options
-
-if TYPE_CHECKING:
-    from interbank.tls import Tls
-    from orchestrator.admin.bank.client import BankClient
+lazy from interbank.deadlines import scale_deadlines
+lazy from interbank.tls import Tls
+lazy from nodes.common.durations import parse_duration
+lazy from orchestrator.admin.bank.client import BankClient, load_bank_tls
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - nothing listens here
 
@@ -50,22 +51,14 @@ def bank_options(command: Any) -> Any:
 
 def connect(**options: Any) -> BankClient:
     """Return the bank's connection to the gateway, given the values of `bank_options`."""
-    from orchestrator.admin.bank.client import BankClient
-
     return BankClient(*find_gateway(**options))
 
 
 def find_gateway(*, folder: Path, bank: str | None, gateway: str | None) -> tuple[str, Tls]:
     """Return the gateway's address and the bank's certificate, and adopt the cluster's deadlines."""
-    from interbank.deadlines import scale_deadlines
-    from nodes.common.durations import parse_duration
-    from orchestrator.admin.bank.client import load_bank_tls
-
     paths = ClusterFolder(folder.absolute())
     tls = load_bank_tls(paths, bank)
     if paths.config.exists():
-        from orchestrator.config.cluster_yaml import load_config
-
         adopt_deadlines(paths)
         gateway = gateway or load_config(paths.config).addresses["gateway"]
     else:
@@ -86,8 +79,6 @@ def find_node(folder: Path, bank: str) -> list[str]:
     """Return the addresses of the bank's processes, or none if the directory has only the bank's certificate."""
     paths = ClusterFolder(folder.absolute())
     if paths.config.exists():
-        from orchestrator.config.cluster_yaml import load_config
-
         config = load_config(paths.config)
         return config.addresses[bank].split(",") if bank in config.banks else []
     host, _, port = read_start_options(paths.root).get("listen", "").rpartition(":")

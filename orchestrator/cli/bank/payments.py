@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Iterable
 from datetime import date, datetime, timedelta
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zoneinfo import ZoneInfo
 
 import click
@@ -17,11 +17,15 @@ from nodes.common.local_time import parse_time, resolve_time, set_zone
 from orchestrator.cli.bank.connection import bank_options, connect
 from orchestrator.cli.options import PAYMENT_ID, RECEIPT_REFERENCE, dialect_option
 from orchestrator.output.errors import AUDIT_FAILED
-
-if TYPE_CHECKING:
-    from interbank.v1.member_bank_pb2 import GetBankStatusResponse
-    from orchestrator.admin.bank.client import BankClient
-    from orchestrator.admin.bank.items import Item
+lazy from interbank.v1.member_bank_pb2 import (
+    GetBankReportRequest,
+    GetBankStatusRequest,
+    GetBankStatusResponse,
+    ListBankPaymentsRequest,
+)
+lazy from orchestrator.admin.bank.client import BankClient
+lazy from orchestrator.admin.bank.items import Item, encode_csv, encode_json, encode_table, fetch_items
+lazy from orchestrator.admin.bank.report import ItemCheck, describe_report, report_to_json
 
 _NUMBER = click.IntRange(1, sys.maxsize)
 _CHUNK_CHARACTERS = 65_536
@@ -64,10 +68,6 @@ def bank_report(*, window: int | None, with_items: bool, output: str, dialect: D
       cluster bank report 7 --items -o json
       cluster bank report 7 -o csv
     """
-    from interbank.v1.member_bank_pb2 import GetBankReportRequest, ListBankPaymentsRequest
-    from orchestrator.admin.bank.items import fetch_items
-    from orchestrator.admin.bank.report import ItemCheck, describe_report, report_to_json
-
     with connect(**options) as gateway:
         status = _ask_about_bank(gateway)
         report = gateway.call(GetBankReportRequest(window=window or status.position.open_window - 1))
@@ -167,9 +167,6 @@ def bank_payments(
       cluster bank payments --reference 664-846
       cluster bank payments --window 7 --all -o csv
     """
-    from interbank.v1.member_bank_pb2 import ListBankPaymentsRequest
-    from orchestrator.admin.bank.items import fetch_items
-
     has_filter = any((window, account, reference, transaction_id, since, until))
     if limit is None and output in ("table", "wide") and not has_filter:
         limit = _LATEST
@@ -195,8 +192,6 @@ def bank_payments(
 
 def _ask_about_bank(gateway: BankClient) -> GetBankStatusResponse:
     """Return the bank's status, and adopt the cluster's time zone, which the bank's directory does not know."""
-    from interbank.v1.member_bank_pb2 import GetBankStatusRequest
-
     status = gateway.call(GetBankStatusRequest())
     set_zone(ZoneInfo(status.time_zone))
     return status
@@ -218,8 +213,6 @@ def _resolve_period(since: date | None, until: date | None) -> tuple[int, int]:
 
 def _print(items: Iterable[Item], document: dict[str, object], output: str, dialect: Dialect) -> None:
     """Print the items once all have arrived, so that a failure cannot leave a list that looks complete."""
-    from orchestrator.admin.bank.items import encode_csv, encode_json, encode_table
-
     if output == "json":
         pieces = encode_json(document, items)
     elif output == "csv":

@@ -14,6 +14,16 @@ from nodes.core.payment_recalls import RecallReason, RecallState
 from orchestrator.cli.bank.connection import bank_options, connect
 from orchestrator.cli.options import Group, dialect_option, output_option
 from orchestrator.output.errors import DECLINED
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1.member_bank_pb2 import (
+    AcceptRecallRequest,
+    GetBankStatusRequest,
+    ListBankRecallsRequest,
+    RecallPaymentRequest,
+    RefuseRecallRequest,
+)
+lazy from interbank.v1.payment_recall_pb2 import PaymentRecallReason
+lazy from orchestrator.admin.bank.recalls import print_recall, print_recalls
 
 _REASONS = {reason.name.lower().replace("_", "-"): reason for reason in RecallReason}
 
@@ -72,10 +82,6 @@ def request_recall(*, transaction_id: str, reason: str, note: str, output: str, 
     Examples:
       cluster bank recall request txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --reason duplicate
     """
-    from interbank.v1.member_bank_pb2 import RecallPaymentRequest
-    from interbank.v1.payment_recall_pb2 import PaymentRecallReason
-    from orchestrator.admin.bank.recalls import print_recall
-
     if reference := parse_short_reference(transaction_id):
         raise click.UsageError(
             f"{reference} is a receipt's reference, which several payments can share:"
@@ -102,9 +108,6 @@ def list_recalls(*, waiting: bool, transaction_id: str, output: str, dialect: Di
       cluster bank recall ls --waiting
       cluster bank recall ls -o csv
     """
-    from interbank.v1.member_bank_pb2 import GetBankStatusRequest, ListBankRecallsRequest
-    from orchestrator.admin.bank.recalls import print_recalls
-
     with connect(**options) as gateway:
         zone = ZoneInfo(gateway.call(GetBankStatusRequest()).time_zone)
         pages = gateway.pages(ListBankRecallsRequest(waiting_only=waiting, transaction_id=transaction_id))
@@ -130,10 +133,6 @@ def accept_recall(*, recall_id: str, amount: str | None, output: str, **options:
       cluster bank recall accept rcl_5f0c1e9a7b3d42c68e10
       cluster bank recall accept rcl_5f0c1e9a7b3d42c68e10 --amount 90
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.member_bank_pb2 import AcceptRecallRequest, GetBankStatusRequest
-    from orchestrator.admin.bank.recalls import print_recall
-
     request = AcceptRecallRequest(recall_id=recall_id)
     with connect(**options) as gateway:
         if amount is not None:
@@ -164,8 +163,5 @@ def refuse_recall(*, recall_id: str, reason: str, output: str, **options: Any) -
     Examples:
       cluster bank recall refuse rcl_5f0c1e9a7b3d42c68e10 --reason "the customer has delivered the goods"
     """
-    from interbank.v1.member_bank_pb2 import RefuseRecallRequest
-    from orchestrator.admin.bank.recalls import print_recall
-
     with connect(**options) as gateway:
         print_recall(gateway.call(RefuseRecallRequest(recall_id=recall_id, reason=reason)).recall, output)

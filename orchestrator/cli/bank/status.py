@@ -3,12 +3,15 @@
 import json
 import sys
 from pathlib import Path
+lazy from zoneinfo import ZoneInfo
 
 import click
 
 from orchestrator.cli.bank.connection import bank_options, find_gateway, find_node
 from orchestrator.cli.options import output_option
 from orchestrator.output.errors import NEEDS_ATTENTION
+lazy from nodes.common.local_time import set_zone
+lazy from orchestrator.admin.bank.status import describe_status, fetch_status, status_to_json
 
 
 @click.command("status")
@@ -26,11 +29,6 @@ def bank_status(*, folder: Path, bank: str | None, gateway: str | None, output: 
       cluster bank status
       cluster bank status -o json
     """
-    from zoneinfo import ZoneInfo
-
-    from nodes.common.local_time import set_zone
-    from orchestrator.admin.bank.status import describe_status, fetch_status, status_to_json
-
     address, tls = find_gateway(folder=folder, bank=bank, gateway=gateway)
     status = fetch_status(address, find_node(folder, tls.identity.name), tls)
     if status.gateway:

@@ -29,11 +29,23 @@ from orchestrator.cli.options import Group, by_option, folder_option, output_opt
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import DECLINED, FAILED, OK
+lazy from interbank import ClientError, IdempotencyConflict, retry
+lazy from interbank.arguments import new_payment_id
+lazy from interbank.v1 import account_pb2 as pb
+lazy from interbank.v1 import payment_pb2
+lazy from interbank.v1.account_pb2 import (
+    ChangeAccountRequest,
+    ListAccountsRequest,
+    ReversePaymentRequest,
+    VoidAuthorizationRequest,
+)
+lazy from interbank.v1.payment_pb2 import TransactionKind
+lazy from nodes.core.ledger import AccountStatus
+lazy from orchestrator.admin.client import AdminClient, connect_gateway
+lazy from orchestrator.admin.money.accounts import list_accounts
+lazy from orchestrator.config.cluster_yaml import load_config
 
 if TYPE_CHECKING:
-    from interbank.v1 import account_pb2 as pb
-    from orchestrator.admin.client import AdminClient
-
     _Decided = pb.ChangeAccountResponse | pb.ReversePaymentResponse | pb.VoidAuthorizationResponse
 
 _RETRY_FOR_S = 30.0
@@ -75,13 +87,6 @@ def account_ls(*, bank: str, user: str, status: str | None, output: str, folder:
       cluster account ls --of alice
       cluster account ls --bank HDFC --status frozen -o json
     """
-    from interbank.v1 import payment_pb2
-    from interbank.v1.account_pb2 import ListAccountsRequest
-    from nodes.core.ledger import AccountStatus
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money.accounts import list_accounts
-    from orchestrator.config.cluster_yaml import load_config
-
     request = ListAccountsRequest(bank=bank, user=user)
     if status:
         request.status = payment_pb2.AccountStatus.ValueType(AccountStatus[status.upper()])
@@ -139,11 +144,6 @@ def _add_change(name: str, kind: Kind, summary: str, details: str, example: str)
     """Add the command ``account NAME``, which orders a transaction of ``kind``."""
 
     def change(*, amount: str = "0", output: str, folder: ClusterFolder, **fields: Any) -> None:
-        from interbank.v1.account_pb2 import ChangeAccountRequest
-        from interbank.v1.payment_pb2 import TransactionKind
-        from orchestrator.admin.client import connect_gateway
-        from orchestrator.config.cluster_yaml import load_config
-
         config = load_config(folder.config)
         fields |= {"amount_minor": _parse_amount(amount, config.currency, "AMOUNT"), "currency": config.currency}
         request = ChangeAccountRequest(kind=TransactionKind.ValueType(kind), **fields)
@@ -226,10 +226,6 @@ def payment_refund(*, amount: str | None, output: str, folder: ClusterFolder, **
     Examples:
       cluster payment refund txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --reason "wrong stall" --by olga
     """
-    from interbank.v1.account_pb2 import ReversePaymentRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     if reference := parse_short_reference(fields["original_id"]):
         raise click.UsageError(
             f"{reference} is a receipt's reference, which several payments can share:"
@@ -268,10 +264,6 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
     Examples:
       cluster payment void order-1042 --of alice --reason "the shop has closed"
     """
-    from interbank.v1.account_pb2 import VoidAuthorizationRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     try:
         found_id, key = split_name(name)
         if key and not user:
@@ -291,9 +283,6 @@ def payment_void(*, name: str, user: str, output: str, folder: ClusterFolder, **
 
 def _order(gateway: AdminClient, request: Any, output: str) -> None:
     """Repeat a request, under one id, until the gateway has decided it. Report the outcome and exit."""
-    from interbank import ClientError, IdempotencyConflict, retry
-    from interbank.arguments import new_payment_id
-
     request.payment_id = request.payment_id or new_payment_id()
     transaction_id = transaction_id_from_key(request.payment_id, BY_OPERATOR)
     try:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import click
 
@@ -17,17 +17,34 @@ from orchestrator.cli.options import by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED, FAILED, OK
-
-if TYPE_CHECKING:
-    from interbank.v1.bank_statement_pb2 import (
-        BankTransfer,
-        ImportStatementRequest,
-        PreviewStatementRequest,
-        PreviewStatementResponse,
-        StatementRefusal,
-    )
-    from nodes.bank_statements.transfers import Transfers
-    from orchestrator.admin.client import AdminClient
+lazy from interbank import ClientError
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1.bank_statement_pb2 import (
+    BankTransfer,
+    ImportStatementRequest,
+    PreviewStatementRequest,
+    PreviewStatementResponse,
+    StatementCorrection,
+    StatementRefusal,
+    StatementRefusalCode,
+)
+lazy from interbank.v1.operator_pb2 import GetStatusRequest
+lazy from nodes.bank_statements.transfers import (
+    Transfers,
+    count_and_total,
+    describe_early,
+    describe_payout_faults,
+    describe_skipped,
+    describe_state,
+    group_transfers,
+    parse_difference,
+    request_import,
+)
+lazy from nodes.bank_statements.upload import read_upload
+lazy from nodes.core.closed_loop.bank_transfers import State
+lazy from orchestrator.admin.client import AdminClient, connect_gateway
+lazy from orchestrator.admin.registry.users import confirm
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _PROGRESS_INTERVAL_S = 2.0
 
@@ -79,12 +96,6 @@ def deposit_statement(
       cluster account deposit-statement statements.zip --yes
       cluster account deposit-statement may.xml --correct=-4.90 --reason "The bank omits its fee"
     """
-    from interbank.deadlines import deadlines
-    from nodes.bank_statements.transfers import group_transfers, request_import
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.registry.users import confirm
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     earlier_cash_minor = _parse(earlier_cash, read_amount, config.currency, "--earlier-cash")
     query = _read_query(files, correct, reason, config.currency)
@@ -121,10 +132,6 @@ def _parse(text: str | None, parse: Callable[[str, str], int], currency: str, op
 def _read_query(
     files: Iterable[Path], correct: str | None, reason: str | None, currency: str
 ) -> PreviewStatementRequest:
-    from interbank.v1.bank_statement_pb2 import PreviewStatementRequest, StatementCorrection
-    from nodes.bank_statements.transfers import parse_difference
-    from nodes.bank_statements.upload import read_upload
-
     if (correct is None) != (reason is None):
         raise click.UsageError("pass --correct and --reason together")
     difference_minor = _parse(correct, parse_difference, currency, "--correct")
@@ -140,8 +147,6 @@ def _read_query(
 
 
 def _refuse(refusal: StatementRefusal, output: str, currency: str) -> NoReturn:
-    from interbank.v1.bank_statement_pb2 import StatementRefusalCode
-
     lines = [f"Error: nothing was imported: {refusal.message}"]
     if refusal.is_correctable:
         amount = format_amount(refusal.difference_minor, currency).replace(",", "")
@@ -155,8 +160,6 @@ def _refuse(refusal: StatementRefusal, output: str, currency: str) -> NoReturn:
 
 
 def _show_preview(preview: PreviewStatementResponse, groups: Transfers, currency: str) -> None:
-    from nodes.bank_statements.transfers import describe_early, describe_payout_faults, describe_skipped
-
     if preview.starts_account:
         click.echo(
             "this import starts the account, so top-ups of earlier days can only be listed afterwards", err=True
@@ -185,11 +188,6 @@ def _report(
 
 def _import(gateway: AdminClient, request: ImportStatementRequest, count: int) -> Transfers:
     """Import a statement, and show meanwhile about how many of the ``count`` transfers that were due are done."""
-    from interbank import ClientError
-    from interbank.deadlines import deadlines
-    from interbank.v1.operator_pb2 import GetStatusRequest
-    from nodes.bank_statements.transfers import group_transfers
-    from orchestrator.admin.registry.users import confirm
 
     # Members' payments count too. Only another preview would be exact, and it costs as much as the import.
     def count_commits() -> int:
@@ -207,15 +205,11 @@ def _import(gateway: AdminClient, request: ImportStatementRequest, count: int) -
 
 
 def _total(transfers: Iterable[BankTransfer], currency: str) -> str:
-    from nodes.bank_statements.transfers import count_and_total
-
     return count_and_total((transfer.entry.amount_minor for transfer in transfers), currency)
 
 
 def _describe(transfer: BankTransfer) -> str:
     """Return one line without the payer's name and text, because a daily job's output is kept in logs."""
-    from nodes.bank_statements.transfers import describe_state
-
     entry = transfer.entry
     amount = format_money(entry.amount_minor if entry.is_credit else -entry.amount_minor, entry.currency)
     subject = " ".join(filter(None, [entry.booking_date, amount, entry.account]))
@@ -223,8 +217,6 @@ def _describe(transfer: BankTransfer) -> str:
 
 
 def _to_json(transfer: BankTransfer) -> dict[str, Any]:
-    from nodes.core.closed_loop.bank_transfers import State
-
     entry, fields = transfer.entry, ("booking_date", "amount_minor", "currency", "is_credit", "account")
     about = {"id": transfer.id, "state": State(transfer.state).name.lower()}
     return about | {field: getattr(entry, field) for field in fields} | {"transaction_id": transfer.transaction_id}

@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import tzinfo
 from itertools import chain
-from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import click
@@ -20,12 +19,22 @@ from nodes.common.errors import CommandError
 from orchestrator.cli.options import by_option, complete_node, dialect_option, folder_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import AUDIT_FAILED
-
-if TYPE_CHECKING:
-    from interbank.v1.reconciliation_pb2 import ListReconciliationItemsResponse
-    from interbank.v1.settlement_pb2 import Window
-    from nodes.presentation.reconciliation import Report
-    from orchestrator.admin.client import AdminClient
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1.reconciliation_pb2 import (
+    GetReconciliationRequest,
+    ListReconciliationItemsRequest,
+    ListReconciliationItemsResponse,
+    SignReconciliationRequest,
+)
+lazy from interbank.v1.settlement_pb2 import GetWindowRequest, Window
+lazy from nodes.common.progress import show_waiting
+lazy from nodes.presentation import reconciliation as words
+lazy from nodes.presentation.reconciliation import LINES, Report, month_of
+lazy from nodes.presentation.signatures import describe_signature, list_obstacles, signing_to_json
+lazy from orchestrator.admin.client import AdminClient, connect_gateway
+lazy from orchestrator.admin.money.books import describe_changes, describe_items, describe_report
+lazy from orchestrator.admin.money.settlement import list_windows
+lazy from orchestrator.config.cluster_yaml import load_config
 
 
 def _parse_period(text: str) -> str:
@@ -35,16 +44,12 @@ def _parse_period(text: str) -> str:
 
 
 def _parse_line(name: str) -> str:
-    from nodes.presentation.reconciliation import LINES
-
     if name not in LINES:
         raise ValueError(f"choose one of {', '.join(LINES)}")
     return name
 
 
 def _complete_line(_context: click.Context, _parameter: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    from nodes.presentation.reconciliation import LINES
-
     return [CompletionItem(name, help=line.label) for name, line in LINES.items() if name.startswith(incomplete)]
 
 
@@ -116,15 +121,6 @@ def books(
       cluster books 2027-01 --sign
       cluster books --line other_deposits
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.reconciliation_pb2 import GetReconciliationRequest, ListReconciliationItemsRequest
-    from nodes.common.progress import show_waiting
-    from nodes.presentation import reconciliation as words
-    from nodes.presentation.signatures import signing_to_json
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money.books import describe_changes, describe_report
-    from orchestrator.config.cluster_yaml import load_config
-
     if sign and line:
         raise click.UsageError("a signature covers all lines: omit --line")
     if sign and period == "now":
@@ -170,11 +166,6 @@ def _sign(
     gateway: AdminClient, report: Report, actor: str, *, allow_unresolved: bool, is_confirmed: bool
 ) -> Report:
     """Sign the figures of a report, and return the signed report."""
-    from interbank.deadlines import deadlines
-    from interbank.v1.reconciliation_pb2 import SignReconciliationRequest
-    from nodes.presentation.signatures import describe_signature, list_obstacles
-    from orchestrator.admin.money.books import describe_report
-
     figures, obstacles = report.figures, list_obstacles(report.figures)
     if figures.HasField("signature"):
         signed = describe_signature(figures.signature)
@@ -201,10 +192,6 @@ def _sign(
 
 
 def _find_window(gateway: AdminClient, period: str, zone: tzinfo) -> Window | None:
-    from interbank.v1.settlement_pb2 import GetWindowRequest
-    from nodes.presentation.reconciliation import month_of
-    from orchestrator.admin.money.settlement import list_windows
-
     if period == "now":
         return None
     if period.isdigit():
@@ -218,9 +205,6 @@ def _find_window(gateway: AdminClient, period: str, zone: tzinfo) -> Window | No
 
 
 def _print_items(pages: Iterable[ListReconciliationItemsResponse], output: str, dialect: Dialect) -> None:
-    from nodes.presentation import reconciliation as words
-    from orchestrator.admin.money.books import describe_items
-
     if output == "json":
         click.echo(json.dumps({"items": [words.item_to_json(item) for page in pages for item in page.items]}))
     elif output == "csv":

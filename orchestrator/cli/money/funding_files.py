@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,10 +18,12 @@ from orchestrator.cli.options import by_option, folder_option, ignore_column_opt
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED, OK
-
-if TYPE_CHECKING:
-    from interbank.v1.funding_pb2 import FundingResult
-    from orchestrator.admin.money.funding_file import Plan
+lazy from interbank.v1.funding_pb2 import FundingResult
+lazy from nodes.spreadsheets.command_files import command_choices, open_list
+lazy from nodes.spreadsheets.funding_file import parse_reason, read_funding_file
+lazy from orchestrator.admin.client import connect_gateway
+lazy from orchestrator.admin.money.funding_file import Plan, preview_file, run_plan
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _PROGRESS_ROWS = 100
 _HELP = """{summary}
@@ -45,8 +47,6 @@ cash_option = click.option(
 
 
 def _parse_reason(text: str) -> str:
-    from nodes.spreadsheets.funding_file import parse_reason
-
     return parse_reason(text)
 
 
@@ -87,12 +87,6 @@ def _make_command(verb: str, kind: Kind, **texts: str) -> click.Command:
     def command(
         *, file: Path, dry_run: bool, yes: bool, output: str, folder: ClusterFolder, **options: Any
     ) -> None:
-        from nodes.spreadsheets.command_files import command_choices, open_list
-        from nodes.spreadsheets.funding_file import read_funding_file
-        from orchestrator.admin.client import connect_gateway
-        from orchestrator.admin.money.funding_file import preview_file, run_plan
-        from orchestrator.config.cluster_yaml import load_config
-
         config = load_config(folder.config)
         with connect_gateway(config) as gateway:
             with Progress() as progress:

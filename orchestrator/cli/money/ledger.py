@@ -8,10 +8,11 @@ from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import click
+lazy from google.protobuf.json_format import MessageToDict
 
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
@@ -32,9 +33,32 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import AUDIT_FAILED, FAILED, INCOMPLETE, OK
 from orchestrator.output.pipes import exit_with_reader
-
-if TYPE_CHECKING:
-    from interbank.v1.operator_pb2 import PaymentTrace
+lazy from interbank import ClientError
+lazy from interbank.arguments import errors_naming
+lazy from interbank.v1.bank_pb2 import TransactionState
+lazy from interbank.v1.operator_pb2 import PaymentTrace, TracePaymentRequest
+lazy from nodes.common.progress import show_waiting
+lazy from nodes.core.kinds import GATEWAY_ONLY
+lazy from nodes.presentation.explain import (
+    WITHOUT_PAYER,
+    conclude,
+    describe_outcome,
+    describe_transaction,
+    make_timeline,
+)
+lazy from nodes.storage.errors import DamagedPage
+lazy from orchestrator.admin.client import connect_gateway
+lazy from orchestrator.admin.money.audit import (
+    audit_running,
+    audit_stopped,
+    audit_with_checkpoint,
+    describe_report,
+    report_to_json,
+)
+lazy from orchestrator.admin.money.evidence import gather_evidence
+lazy from orchestrator.admin.money.in_doubt import list_in_doubt, resolve_in_doubt, retry_in_doubt
+lazy from orchestrator.admin.money.payments import fetch_latest, read_latest
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _WATCH_INTERVAL_S = 5.0
 _EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
@@ -109,18 +133,6 @@ def audit(
       cluster audit --files --outbox /backup/outbox.db
       cluster audit -o json | jq '.findings[]'
     """
-    from interbank import ClientError
-    from nodes.common.progress import show_waiting
-    from nodes.storage.errors import DamagedPage
-    from orchestrator.admin.money.audit import (
-        audit_running,
-        audit_stopped,
-        audit_with_checkpoint,
-        describe_report,
-        report_to_json,
-    )
-    from orchestrator.config.cluster_yaml import load_config
-
     if bank_files and not files:
         raise click.UsageError("--bank needs --files: without it, the running banks are queried")
     outbox = outbox or folder.outbox
@@ -208,10 +220,6 @@ def payment_ls(*, count: int, user: str, reference: str, output: str, folder: Cl
       cluster payment ls
       cluster payment ls --of alice -n 1000
     """
-    from nodes.presentation.explain import WITHOUT_PAYER
-    from orchestrator.admin.money.payments import fetch_latest, read_latest
-    from orchestrator.config.cluster_yaml import load_config
-
     if reference or folder.read_deployment():
         payments = fetch_latest(load_config(folder.config), count, user, reference)
     else:
@@ -266,13 +274,6 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
       cluster payment show txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
       cluster payment show salary-2026-12 -o json
     """
-    from google.protobuf.json_format import MessageToDict
-
-    from interbank.arguments import errors_naming
-    from interbank.v1.operator_pb2 import TracePaymentRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     with errors_naming(name, "ID"), connect_gateway(load_config(folder.config)) as gateway:
         response = gateway.call(TracePaymentRequest(payment_id=id_from_name(name)))
     if output == "json":
@@ -283,10 +284,6 @@ def payment_show(*, name: str, output: str, folder: ClusterFolder) -> None:
 
 
 def _describe_trace(trace: PaymentTrace) -> list[str]:
-    from interbank.v1.bank_pb2 import TransactionState
-    from nodes.core.kinds import GATEWAY_ONLY
-    from nodes.presentation.explain import describe_outcome, describe_transaction
-
     paid = trace.payment
     requested, decided = (_local(each.ToMicroseconds()) for each in (paid.created_at, paid.decided_at))
     decision = f"{describe_outcome(paid)}, requested at {requested}, decided at {decided}, epoch {trace.epoch}"
@@ -321,11 +318,6 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
       cluster payment explain txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
       cluster payment explain salary-2026-12 -o json
     """
-    from interbank.arguments import errors_naming
-    from nodes.presentation.explain import conclude, describe_transaction, make_timeline
-    from orchestrator.admin.money.evidence import gather_evidence
-    from orchestrator.config.cluster_yaml import load_config
-
     payment_uuid = UUID(split_transaction_id(id_from_name(name))[0])
     with errors_naming(name, "ID"):
         found = gather_evidence(load_config(folder.config), id_from_name(name))
@@ -373,9 +365,6 @@ def indoubt_ls(*, output: str, folder: ClusterFolder) -> None:
       cluster indoubt ls
       cluster indoubt ls -o json | jq '.in_doubt[], .errors'
     """
-    from orchestrator.admin.money.in_doubt import list_in_doubt
-    from orchestrator.config.cluster_yaml import load_config
-
     transactions, errors = list_in_doubt(load_config(folder.config))
     if output == "json":
         click.echo(json.dumps({"in_doubt": [each._asdict() for each in transactions], "errors": errors}))
@@ -409,9 +398,6 @@ def indoubt_retry(*, banks: tuple[str, ...], output: str, folder: ClusterFolder)
       cluster indoubt retry
       cluster indoubt retry HDFC
     """
-    from orchestrator.admin.money.in_doubt import retry_in_doubt
-    from orchestrator.config.cluster_yaml import load_config
-
     counts, errors = retry_in_doubt(load_config(folder.config), banks)
     for bank, (asked, answered) in counts.items():
         message = f"{bank}: asked about {asked}, answered: {answered}"
@@ -456,9 +442,6 @@ def indoubt_resolve(
     Examples:
       cluster indoubt resolve HDFC txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU --abort --reason "restored"
     """
-    from orchestrator.admin.money.in_doubt import resolve_in_doubt
-    from orchestrator.config.cluster_yaml import load_config
-
     if commit is None:
         # With `required`, click would mention only --commit.
         raise click.UsageError("give the outcome: --commit or --abort")

@@ -10,6 +10,13 @@ from orchestrator.cli.bank.recalls import list_options
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import DECLINED
+lazy from interbank import retry
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1 import payment_recall_pb2 as pb
+lazy from interbank.v1.payment_recall_pb2 import ListPaymentRecallsRequest, RejectPaymentRecallRequest
+lazy from orchestrator.admin.bank.recalls import print_recall, print_recalls
+lazy from orchestrator.admin.client import connect_gateway
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _RETRY_FOR_S = 15.0
 
@@ -35,11 +42,6 @@ def list_recalls(
     Examples:
       cluster recall ls --waiting
     """
-    from interbank.v1.payment_recall_pb2 import ListPaymentRecallsRequest
-    from orchestrator.admin.bank.recalls import print_recalls
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
         pages = gateway.pages(ListPaymentRecallsRequest(waiting_only=waiting, transaction_id=transaction_id))
@@ -65,13 +67,6 @@ def confirm_recall(*, recall_id: str, reason: str, actor: str, output: str, fold
     Examples:
       cluster recall confirm rcl_5f0c1e9a7b3d42c68e10 --reason "HDFC confirmed by phone"
     """
-    from interbank import retry
-    from interbank.deadlines import deadlines
-    from interbank.v1 import payment_recall_pb2 as pb
-    from orchestrator.admin.bank.recalls import print_recall
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     if not recall_id:
         raise click.BadParameter("must not be empty", param_hint="RECALL")
     with connect_gateway(load_config(folder.config)) as gateway:
@@ -98,11 +93,6 @@ def reject_recall(*, recall_id: str, reason: str, actor: str, output: str, folde
     Examples:
       cluster recall reject rcl_5f0c1e9a7b3d42c68e10 --reason "HDFC knows nothing of this acceptance"
     """
-    from interbank.v1.payment_recall_pb2 import RejectPaymentRecallRequest
-    from orchestrator.admin.bank.recalls import print_recall
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     with connect_gateway(load_config(folder.config)) as gateway:
         response = gateway.call(RejectPaymentRecallRequest(recall_id=recall_id, actor=actor, reason=reason))
     print_recall(response.recall, output)

@@ -2,7 +2,6 @@
 
 import json
 import sys
-from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import click
@@ -13,9 +12,26 @@ from orchestrator.cli.options import by_option, complete_node, folder_option, ou
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED
-
-if TYPE_CHECKING:
-    from orchestrator.admin.client import AdminClient
+lazy from interbank import InvalidArgument
+lazy from interbank.deadlines import deadlines
+lazy from interbank.money import format_money
+lazy from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransferRequest, ResolveTransfersRequest
+lazy from interbank.v1.payout_pb2 import (
+    PAYOUT_STATE_OPEN,
+    PAYOUT_STATE_SENT,
+    ConfirmAccountRequest,
+    ConfirmCorrectionRequest,
+    GetPayoutEvidenceRequest,
+    ListPayoutsRequest,
+    ResolveDebitsRequest,
+)
+lazy from nodes.bank_statements.transfers import parse_difference
+lazy from nodes.presentation.payout_evidence import NO_ORDER_WAITS, parse_loss, parse_part
+lazy from orchestrator.admin.client import AdminClient, connect_gateway
+lazy from orchestrator.admin.money import payout_evidence, payouts
+lazy from orchestrator.admin.money.payout_evidence import describe_review
+lazy from orchestrator.admin.registry.users import confirm
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _STATED_FIELDS = {
     "take_back_account": "the account",
@@ -33,11 +49,6 @@ def confirm_recovery(gateway: AdminClient, bank: str, zone: ZoneInfo, *, is_conf
 
     Raises `CommandError` unless the operator confirms it.
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.payout_pb2 import GetPayoutEvidenceRequest
-    from nodes.presentation.payout_evidence import NO_ORDER_WAITS
-    from orchestrator.admin.money.payout_evidence import describe_review
-
     found = gateway.call(GetPayoutEvidenceRequest(bank=bank), deadlines.slow_call_s)
     if not found.HasField("recovery"):
         return ""
@@ -67,12 +78,6 @@ def check(*, bank: str | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster payout check
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.payout_pb2 import GetPayoutEvidenceRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payout_evidence
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
         banks = {
@@ -125,15 +130,6 @@ def dismiss(
       cluster payout dismiss ENTRY --take-back m4821@UNI=190 --reason "Recalled, less the fee"
       cluster payout dismiss ENTRY --keep-payouts --reason "Already withdrawn"
     """
-    from interbank import InvalidArgument
-    from interbank.deadlines import deadlines
-    from interbank.money import format_money
-    from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransferRequest, ResolveTransfersRequest
-    from nodes.presentation.payout_evidence import parse_part
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.registry.users import confirm
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     chosen = [ChosenTransfer(id=entry_id) for entry_id in dict.fromkeys(entry_ids)]
     if part and len(chosen) > 1:
@@ -193,11 +189,6 @@ def confirm_account(
       cluster payout confirm-account --balance 12345.67
       cluster payout confirm-account --no-statements
     """
-    from interbank.v1.payout_pb2 import ConfirmAccountRequest
-    from nodes.bank_statements.transfers import parse_difference
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     if (balance is not None) == no_statements:
         raise click.UsageError("pass either --balance AMOUNT or --no-statements")
     config = load_config(folder.config)
@@ -229,11 +220,6 @@ def confirm_correction(*, correction_id: str, reason: str, actor: str, output: s
     Examples:
       cluster payout confirm-correction CORRECTION --reason "Only the bank's fees are missing"
     """
-    from interbank.v1.payout_pb2 import ConfirmCorrectionRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.registry.users import confirm
-    from orchestrator.config.cluster_yaml import load_config
-
     with connect_gateway(load_config(folder.config)) as gateway:
         confirm(lambda: gateway.call(ConfirmCorrectionRequest(id=correction_id, reason=reason, actor=actor)))
     print_result(output, "the correction no longer stops the payouts", confirmed=correction_id)
@@ -288,18 +274,6 @@ def resolve_debits(
       cluster payout resolve-debits ENTRY --withdraw cafe@UNI=150 --reason "A lost run"
       cluster payout resolve-debits ENTRY --paid-run RUN --accept-loss 0.50 --reason "The bank's fee"
     """
-    from interbank.v1.payout_pb2 import (
-        PAYOUT_STATE_OPEN,
-        PAYOUT_STATE_SENT,
-        ListPayoutsRequest,
-        ResolveDebitsRequest,
-    )
-    from nodes.presentation.payout_evidence import parse_loss, parse_part
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payouts
-    from orchestrator.admin.registry.users import confirm
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     try:
         withdrawals = [parse_part(part, config.currency) for part in parts]

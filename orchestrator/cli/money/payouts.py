@@ -5,7 +5,6 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import click
@@ -19,10 +18,31 @@ from orchestrator.cli.options import Group, by_option, complete_node, dialect_op
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED
-
-if TYPE_CHECKING:
-    from interbank.v1.payout_pb2 import PayoutRun, PreviewPayoutRunRequest
-    from orchestrator.admin.client import AdminClient
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1 import payout_pb2 as pb
+lazy from interbank.v1.payout_pb2 import (
+    PAYOUT_LEFT_OUT_RUN_FULL,
+    PAYOUT_STATE_OPEN,
+    AbandonPayoutRunRequest,
+    GetPayoutRunRequest,
+    ListPayoutsRequest,
+    PayoutResolution,
+    PayoutRun,
+    PayoutState,
+    PlanPayoutRunRequest,
+    PreviewPayoutRunRequest,
+    ResolvePayoutsRequest,
+)
+lazy from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
+lazy from nodes.common.files import atomic_write
+lazy from nodes.core.closed_loop.payouts import UNSETTLED
+lazy from nodes.presentation.payout_evidence import parse_loss
+lazy from nodes.presentation.payouts import advise_upload
+lazy from nodes.presentation.reconciliation import Report
+lazy from orchestrator.admin.client import AdminClient, connect_gateway
+lazy from orchestrator.admin.money import payouts
+lazy from orchestrator.admin.registry.users import confirm
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _RESOLUTIONS = "put-back", "paid-by-hand", "bank-paid", "bank-did-not-pay"
 _out_option = click.option(
@@ -118,11 +138,6 @@ def run_payouts(
       cluster payout run --stalls 12 --out payouts
       cluster payout run --members --exclude mallory@UNI --out payouts
     """
-    from interbank.v1 import payout_pb2 as pb
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payouts
-    from orchestrator.config.cluster_yaml import load_config
-
     if bool(window) == members:
         raise click.UsageError("pass either --stalls WINDOW or --members")
     config = load_config(folder.config)
@@ -159,12 +174,6 @@ def _plan(
     gateway: AdminClient, query: PreviewPayoutRunRequest, execution_date: str, actor: str, zone: ZoneInfo
 ) -> PayoutRun:
     """Plan a run, and show its stored payouts, because exactly those will be carried out."""
-    from interbank.deadlines import deadlines
-    from interbank.v1.payout_pb2 import PAYOUT_LEFT_OUT_RUN_FULL, ListPayoutsRequest, PlanPayoutRunRequest
-    from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
-    from nodes.presentation.reconciliation import Report
-    from orchestrator.admin.money import payouts
-
     preview = gateway.call(query, deadlines.slow_call_s)
     if left_out := [row for row in preview.payouts if row.left_out not in (0, PAYOUT_LEFT_OUT_RUN_FULL)]:
         click.echo(
@@ -207,11 +216,6 @@ def _save(
     output: str,
     zone: ZoneInfo,
 ) -> None:
-    from interbank.v1.payout_pb2 import ListPayoutsRequest
-    from nodes.common.files import atomic_write
-    from nodes.presentation.payouts import advise_upload
-    from orchestrator.admin.money import payouts
-
     rows = list(payouts.list_payouts(gateway, ListPayoutsRequest(run_id=run.id)))
     spreadsheet = directory / f"payouts-{run.id}.csv"
     response = payouts.download(gateway, run.id, actor)
@@ -249,12 +253,6 @@ def abandon(*, run_id: str, actor: str, output: str, folder: ClusterFolder) -> N
     Examples:
       cluster payout abandon RUN
     """
-    from interbank.v1.payout_pb2 import PAYOUT_STATE_OPEN, AbandonPayoutRunRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payouts
-    from orchestrator.admin.registry.users import confirm
-    from orchestrator.config.cluster_yaml import load_config
-
     with connect_gateway(load_config(folder.config)) as gateway:
         request = AbandonPayoutRunRequest(run_id=run_id, actor=actor)
         run = confirm(lambda: gateway.call(request, payouts.PAYOUT_TIMEOUT_S)).run
@@ -284,10 +282,6 @@ def download(
     Examples:
       cluster payout download RUN --out payouts
     """
-    from interbank.v1.payout_pb2 import GetPayoutRunRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
         run = gateway.call(GetPayoutRunRequest(run_id=run_id)).run
@@ -305,10 +299,6 @@ def ls(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster payout ls
     """
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payouts
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
         runs = list(payouts.list_runs(gateway))
@@ -333,12 +323,6 @@ def show(*, run_id: str | None, output: str, folder: ClusterFolder) -> None:
       cluster payout show
       cluster payout show RUN -o json
     """
-    from interbank.v1.payout_pb2 import GetPayoutRunRequest, ListPayoutsRequest, PayoutState
-    from nodes.core.closed_loop.payouts import UNSETTLED
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payouts
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
         run = gateway.call(GetPayoutRunRequest(run_id=run_id)).run if run_id else None
@@ -403,13 +387,6 @@ def resolve(
       cluster payout resolve put-back PAYOUT --reason "The account is closed"
       cluster payout resolve put-back --run RUN --reason "The bank rejected the file"
     """
-    from interbank.v1.payout_pb2 import PayoutResolution, ResolvePayoutsRequest
-    from nodes.presentation.payout_evidence import parse_loss
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.admin.money import payouts
-    from orchestrator.admin.registry.users import confirm
-    from orchestrator.config.cluster_yaml import load_config
-
     if bool(payout_ids) == bool(run_id):
         raise click.UsageError("pass either the IDs of payouts or --run RUN")
     config = load_config(folder.config)

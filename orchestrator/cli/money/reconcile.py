@@ -2,7 +2,6 @@
 
 import json
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +12,11 @@ from orchestrator.cli.options import by_option, complete_node, folder_option, ou
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import FAILED, OK
 from orchestrator.output.formats import pluralize
-
-if TYPE_CHECKING:
-    from interbank.v1.bank_pb2 import ReconcileResponse
+lazy from interbank.v1.bank_pb2 import ReconcileResponse
+lazy from orchestrator.admin.client import connect_bank
+lazy from orchestrator.admin.money import reconcile as ops
+lazy from orchestrator.admin.money.audit import require_known_banks
+lazy from orchestrator.config.cluster_yaml import load_config
 
 
 @click.command()
@@ -66,11 +67,6 @@ def reconcile(
       cluster reconcile COOP
       cluster reconcile COOP --correct --reason "restored Monday's backup"
     """
-    from orchestrator.admin.client import connect_bank
-    from orchestrator.admin.money import reconcile as ops
-    from orchestrator.admin.money.audit import require_known_banks
-    from orchestrator.config.cluster_yaml import load_config
-
     if bank is None:
         raise click.UsageError(
             "name a BANK that keeps its own ledger, or run `cluster books` for the treasurer's reconciliation"

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo
 
 import click
@@ -11,9 +10,10 @@ from interbank.money import format_money
 from orchestrator.cli.options import by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
-
-if TYPE_CHECKING:
-    from interbank.v1.cash_pb2 import RescuedTransaction
+lazy from interbank.deadlines import deadlines
+lazy from interbank.v1.cash_pb2 import ListRescuedRequest, MarkCashRequest, RescuedTransaction
+lazy from orchestrator.admin.client import connect_gateway
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _FIELDS = "transaction_id", "account", "name", "amount_minor", "currency", "is_cash", "marked_by"
 
@@ -31,11 +31,6 @@ def rescued(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster account rescued
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.cash_pb2 import ListRescuedRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     with connect_gateway(config) as gateway:
         pages = gateway.pages(ListRescuedRequest(), deadlines.slow_call_s)
@@ -62,11 +57,6 @@ def mark_cash(
     Examples:
       cluster account mark-cash txn_a4LSIGpbi6Ct8G7AHR0AAEBvcGVyYXRvcuYS1g --reason "receipt 17"
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.cash_pb2 import MarkCashRequest
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     config = load_config(folder.config)
     request = MarkCashRequest(transaction_ids=transaction_ids, is_cash=not undo, actor=actor, reason=reason)
     with connect_gateway(config) as gateway:

@@ -5,9 +5,9 @@ import sys
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from interbank.csv_writer import CsvWriter, Dialect
 from interbank.names import normalize_bank
@@ -16,10 +16,40 @@ from orchestrator.cli.options import Group, by_option, dialect_option, folder_op
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import AUDIT_FAILED, INCOMPLETE, sigterm_as_ctrl_c
-
-if TYPE_CHECKING:
-    from interbank.v1.settlement_pb2 import Window, WindowBalance
-    from orchestrator.admin.client import AdminClient
+lazy from interbank import ClientError, Unavailable, retry
+lazy from interbank.deadlines import deadlines
+lazy from interbank.feed import STATEMENT_TIMEOUT_S
+lazy from interbank.money import format_money
+lazy from interbank.v1.bank_statement_pb2 import ResolveTransferRequest, TransferDisposition
+lazy from interbank.v1.settlement_pb2 import (
+    CloseWindowRequest,
+    GetWindowRequest,
+    ListWindowAccountsRequest,
+    SettleDebtRequest,
+    SettleWindowRequest,
+    Window,
+    WindowBalance,
+)
+lazy from nodes.common.files import atomic_write
+lazy from nodes.common.progress import show_waiting
+lazy from nodes.core.settlement import check_positions
+lazy from nodes.presentation.settlement import (
+    ACCOUNT_COLUMNS,
+    accounts_to_rows,
+    describe_debt,
+    report_to_json,
+    summary_to_json,
+)
+lazy from orchestrator.admin.client import AdminClient, connect_gateway
+lazy from orchestrator.admin.money.settlement import (
+    current_settlement,
+    describe_balances,
+    describe_positions,
+    describe_report,
+    describe_windows,
+    list_windows,
+)
+lazy from orchestrator.config.cluster_yaml import load_config
 
 _NUMBER = click.IntRange(1, sys.maxsize)
 _ANSWERS = "settlement", "other-debit", "own-money", "cash-paid-in", "sent-back", "deposited-by-hand"
@@ -63,10 +93,6 @@ def positions(*, output: str, folder: ClusterFolder) -> None:
       cluster settlement
       cluster settlement positions -o json
     """
-    from nodes.core.settlement import check_positions
-    from orchestrator.admin.money.settlement import current_settlement, describe_positions
-    from orchestrator.config.cluster_yaml import load_config
-
     result = current_settlement(load_config(folder.config))
     click.echo(
         json.dumps(result.to_json())
@@ -101,9 +127,6 @@ def ls(*, count: int, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster settlement ls -n 100
     """
-    from nodes.presentation.settlement import summary_to_json
-    from orchestrator.admin.money.settlement import describe_windows, list_windows
-
     with _connect(folder) as gateway:
         windows = list(islice(list_windows(gateway), count))
     document = {"windows": [summary_to_json(each) for each in windows]}
@@ -125,9 +148,6 @@ def show(*, number: int | None, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster settlement show 7 -o json
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.settlement_pb2 import GetWindowRequest
-
     with _connect(folder) as gateway:
         report = gateway.call(GetWindowRequest(number=number or 0, include_balances=True), deadlines.slow_call_s)
     _print(report.window, output, report.balances)
@@ -150,12 +170,6 @@ def export(*, number: int, path: Path, dialect: Dialect, output: str, folder: Cl
     Examples:
       cluster settlement export 7 january.csv --dialect de
     """
-    from interbank.feed import STATEMENT_TIMEOUT_S
-    from interbank.v1.settlement_pb2 import GetWindowRequest, ListWindowAccountsRequest
-    from nodes.common.files import atomic_write
-    from nodes.common.progress import show_waiting
-    from nodes.presentation.settlement import ACCOUNT_COLUMNS, accounts_to_rows
-
     if path.suffix.lower() != ".csv":  # The rename would also replace cluster.yaml or /dev/stdout.
         raise click.BadParameter(f"must end in .csv, such as window-{number}.csv", param_hint="FILE")
 
@@ -192,12 +206,6 @@ def close(*, number: int | None, actor: str, output: str, folder: ClusterFolder)
       cluster settlement close
       cluster settlement close 7 -o json
     """
-    from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
-
-    from interbank import ClientError, Unavailable, retry
-    from interbank.deadlines import deadlines
-    from interbank.v1.settlement_pb2 import CloseWindowRequest, GetWindowRequest
-
     with _connect(folder) as gateway:
         number = number or _confirm_closing(gateway.call(GetWindowRequest()).window)
         # A gateway that has started without one of its banks closes no window until its grace period has ended.
@@ -252,10 +260,6 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     Examples:
       cluster settlement settle 7 --reference "RTGS 2026-12-18/4711"
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.settlement_pb2 import SettleWindowRequest
-    from nodes.presentation.settlement import describe_debt
-
     with _connect(folder) as gateway:
         response = gateway.call(
             SettleWindowRequest(number=number, reference=reference, actor=actor), deadlines.slow_call_s
@@ -299,9 +303,6 @@ def confirm(
     Examples:
       cluster settlement confirm 7 ICICI HDFC --reference "RTGS 4711"
     """
-    from interbank.deadlines import deadlines
-    from interbank.v1.settlement_pb2 import SettleDebtRequest
-
     request = SettleDebtRequest(number=number, debtor=debtor, creditor=creditor, reference=reference, actor=actor)
     with _connect(folder) as gateway:
         response = gateway.call(request, deadlines.slow_call_s)
@@ -339,10 +340,6 @@ def mark(*, entry_id: str, answer: str, reason: str, actor: str, output: str, fo
       cluster settlement mark ENTRY --reason "Window 7"
       cluster settlement mark ENTRY --as other-debit --reason "It was the rent"
     """
-    from interbank.deadlines import deadlines
-    from interbank.money import format_money
-    from interbank.v1.bank_statement_pb2 import ResolveTransferRequest, TransferDisposition
-
     disposition = TransferDisposition.Value(f"TRANSFER_DISPOSITION_{answer.upper().replace('-', '_')}")
     request = ResolveTransferRequest(id=entry_id, disposition=disposition, reason=reason, actor=actor)
     with _connect(folder) as gateway:
@@ -355,8 +352,6 @@ def mark(*, entry_id: str, answer: str, reason: str, actor: str, output: str, fo
 
 def _confirm_closing(window: Window) -> int:
     """Return the number of the open window once a person has agreed to close it, which cannot be undone."""
-    from orchestrator.admin.money.settlement import describe_report
-
     if not sys.stdin.isatty():
         raise click.UsageError(
             "without a terminal, give the window's number, so that a repeat cannot close the next window:"
@@ -369,16 +364,10 @@ def _confirm_closing(window: Window) -> int:
 
 
 def _connect(folder: ClusterFolder) -> AdminClient:
-    from orchestrator.admin.client import connect_gateway
-    from orchestrator.config.cluster_yaml import load_config
-
     return connect_gateway(load_config(folder.config))
 
 
 def _print(window: Window, output: str, balances: Sequence[WindowBalance] = (), **fields: object) -> None:
-    from nodes.presentation.settlement import report_to_json
-    from orchestrator.admin.money.settlement import describe_balances, describe_report
-
     if output == "json":
         click.echo(json.dumps(report_to_json(window, balances) | fields))
     else:

@@ -26,6 +26,15 @@ from orchestrator.cli.options import (
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
 from orchestrator.output.errors import FAILED, OK
+lazy from interbank import ClientError
+lazy from nodes.control.client import all_ready
+lazy from orchestrator.admin.monitoring.status import exit_code, print_status
+lazy from orchestrator.admin.registry.demo_passwords import require_safeguards
+lazy from orchestrator.lab.bench import run as benchmark
+lazy from orchestrator.lab.demo import Demo, choose_accounts
+lazy from orchestrator.lab.harness.cluster import ClusterHandle
+lazy from orchestrator.supervisor.lifecycle.preflight import require_databases
+lazy from orchestrator.supervisor.lifecycle.up import bring_up
 
 _LOADS_HERE = ("one", "unary", "callers", "batch")
 """The loads that need only a user with two accounts."""
@@ -189,9 +198,6 @@ def bench(
       cluster bench --report bench
       CLUSTER_PASSWORD=alice123 cluster bench --here --load one
     """
-    from orchestrator.lab.bench import run as benchmark
-    from orchestrator.lab.harness.cluster import ClusterHandle
-
     names = names or (_LOADS_HERE if here else _LOADS_ON_POSTGRES if replicas else _LOADS)
     if replicas and (here or set(names) - set(_LOADS_ON_POSTGRES)):
         raise click.UsageError(
@@ -268,15 +274,6 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster demo
     """
-    from interbank import ClientError
-    from nodes.control.client import all_ready
-    from orchestrator.admin.monitoring.status import exit_code, print_status
-    from orchestrator.admin.registry.demo_passwords import require_safeguards
-    from orchestrator.lab.demo import Demo, choose_accounts
-    from orchestrator.lab.harness.cluster import ClusterHandle
-    from orchestrator.supervisor.lifecycle.preflight import require_databases
-    from orchestrator.supervisor.lifecycle.up import bring_up
-
     cluster = ClusterHandle(folder, os.environ.get("CLUSTER_PASSWORD", ""))
     accounts = choose_accounts(cluster.config)
     require_databases(cluster.config)

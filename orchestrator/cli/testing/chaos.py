@@ -11,7 +11,8 @@ import secrets
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from tempfile import mkdtemp
 
 import click
 
@@ -45,10 +46,20 @@ from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
 from orchestrator.output.errors import FAILED, OK
 from orchestrator.output.formats import pluralize
-
-if TYPE_CHECKING:
-    from orchestrator.lab.chaos.nemesis import Schedule
-    from orchestrator.lab.chaos.run import RunResult
+lazy from nodes.storage import database_at
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.lab.chaos.failpoints import (
+    Crash,
+    get_failpoint,
+    inject_crash,
+    match_failpoints,
+    validate_crash,
+)
+lazy from orchestrator.lab.chaos.nemesis import KINDS, UNSUPPORTED_KINDS, Schedule, validate_kind
+lazy from orchestrator.lab.chaos.run import BANKS, RunResult, cluster_spec, run_chaos, validate_existing
+lazy from orchestrator.lab.harness.cluster import ClusterHandle, TempCluster
+lazy from orchestrator.output.errors import sigterm_as_ctrl_c
+lazy from orchestrator.supervisor.lifecycle.maintenance import bank_stopped
 
 _SHIFT_MAX_DAYS = 3650
 
@@ -188,10 +199,6 @@ def wipe(ctx: click.Context, *, bank: str, output: str, folder: ClusterFolder) -
     Examples:
       cluster chaos wipe HDFC
     """
-    from nodes.storage import database_at
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.supervisor.lifecycle.maintenance import bank_stopped
-
     config, supervisor = load_config(folder.config), fetch_supervisor(folder.control_socket)
     if not (config.is_test and supervisor["is_test"]):
         raise CommandError("only a cluster that was started with `profile: test` can have a database wiped")
@@ -436,8 +443,6 @@ def points(*, pattern: str, output: str) -> None:
       cluster chaos points
       cluster chaos points --match "bank.*" -o wide
     """
-    from orchestrator.lab.chaos.failpoints import match_failpoints
-
     matches = match_failpoints([pattern])
     if output == "json":
         keys = ("name", "description", "scenario", "actions")
@@ -520,9 +525,6 @@ def crash(
       cluster chaos crash HDFC --at bank.hold.before-commit --action full
       cluster chaos crash SBI --at bank.vote.before-send --action sleep --sleep 5s --hit 3
     """
-    from orchestrator.lab.chaos.failpoints import Crash, get_failpoint, inject_crash, validate_crash
-    from orchestrator.lab.harness.cluster import ClusterHandle
-
     cluster, point = ClusterHandle(folder), get_failpoint(name)
     node = match_name(node, {*point.processes(cluster.config), *cluster.config.listen_addresses})
     requested = Crash(node, point, action, hit, sleep_s)
@@ -641,13 +643,6 @@ def run(
       cluster chaos run chaos-report/schedule.json
       CLUSTER_PASSWORD=alice123 cluster chaos run --here --for 30s
     """
-    from tempfile import mkdtemp
-
-    from orchestrator.lab.chaos.nemesis import KINDS, UNSUPPORTED_KINDS, Schedule, validate_kind
-    from orchestrator.lab.chaos.run import BANKS, cluster_spec, run_chaos, validate_existing
-    from orchestrator.lab.harness.cluster import ClusterHandle, TempCluster
-    from orchestrator.output.errors import sigterm_as_ctrl_c
-
     if here and replicated:
         raise click.UsageError("give --here or --replicated, not both")
     existing = ClusterHandle(require_folder(file), require_password(user)) if here else None

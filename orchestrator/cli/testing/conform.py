@@ -7,6 +7,8 @@ import click
 from orchestrator.cli.options import output_option
 from orchestrator.output.console import fit_terminal, print_result
 from orchestrator.output.errors import FAILED, INCOMPLETE, OK, sigterm_as_ctrl_c
+lazy from orchestrator.lab.conform import report, run, settings
+lazy from orchestrator.lab.conform.target import open_target
 
 _WARNING = (
     "warning: these tests move money, leave thousands of transfers behind and kill the ledger: use only a test"
@@ -51,17 +53,12 @@ def conform(*, path: Path, init: bool, only: tuple[str, ...], junit: Path | None
       cluster conform kit --junit results.xml
       cluster conform kit --only repeat
     """
-    from orchestrator.lab.conform import settings
-
     if init:
         settings.create_folder(path)
         file = path / settings.FILE_NAME
         message = f"Wrote {file} and test certificates. Edit it, then run `cluster conform {path}`."
         print_result(output, message, settings=str(file))
         return OK
-
-    from orchestrator.lab.conform import report, run
-    from orchestrator.lab.conform.target import open_target
 
     names = [each.name for each in run.CASES]
     if unknown := [name for name in only if name not in names]:

@@ -8,10 +8,21 @@ from typing import Any
 from urllib.parse import quote
 
 import click
+lazy import psutil
 
 from orchestrator.cli.options import DURATION, Group, folder_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import render_table
+lazy from nodes.common.progress import show_waiting
+lazy from nodes.core.users.merchants import validate_origin
+lazy from orchestrator.lab.sandbox.lifecycle import (
+    SandboxOptions,
+    call_test_route,
+    remove_sandbox,
+    run_sandbox,
+    start_sandbox,
+)
+lazy from orchestrator.output.errors import sigterm_as_ctrl_c
 
 _DEFAULT_LIFETIME_S = 3600.0
 
@@ -33,8 +44,6 @@ def _print_fields(output: str, fields: Mapping[str, object]) -> None:
 
 
 def _parse_origins(_: click.Context, __: click.Parameter, origins: tuple[str, ...]) -> tuple[str, ...]:
-    from nodes.core.users.merchants import validate_origin
-
     for origin in origins:
         try:
             validate_origin(origin, is_sandbox=True)
@@ -44,8 +53,6 @@ def _parse_origins(_: click.Context, __: click.Parameter, origins: tuple[str, ..
 
 
 def _parse_owner(_: click.Context, __: click.Parameter, pid: int | None) -> int | None:
-    import psutil
-
     if pid is not None and not psutil.pid_exists(pid):
         raise click.BadParameter(f"there is no process {pid}; pass the process ID of your test")
     return pid
@@ -60,8 +67,6 @@ def _parse_listen(_: click.Context, __: click.Parameter, address: str | None) ->
 
 
 def _call_route(folder: ClusterFolder, output: str, path: str, **fields: object) -> None:
-    from orchestrator.lab.sandbox.lifecycle import call_test_route
-
     _print_fields(output, call_test_route(folder, path, **fields))
 
 
@@ -143,10 +148,6 @@ def up(*, lifetime_s: float | None, is_foreground: bool, output: str, **values: 
       cluster sandbox up --origin http://localhost:3000 --owner-pid $$
       cluster sandbox up --foreground --listen 0.0.0.0:8080 --plain-http
     """
-    from nodes.common.progress import show_waiting
-    from orchestrator.lab.sandbox.lifecycle import SandboxOptions, run_sandbox, start_sandbox
-    from orchestrator.output.errors import sigterm_as_ctrl_c
-
     with sigterm_as_ctrl_c():
         if is_foreground:
             with suppress(KeyboardInterrupt):
@@ -257,6 +258,4 @@ def down(*, output: str, folder: ClusterFolder) -> None:
     Examples:
       cluster sandbox down --file /tmp/cluster-sandbox-k2f8/cluster.yaml
     """
-    from orchestrator.lab.sandbox.lifecycle import remove_sandbox
-
     _print_fields(output, {"removed" if remove_sandbox(folder) else "stopped": str(folder.root)})

@@ -4,12 +4,16 @@ import os
 import secrets
 import sys
 from pathlib import Path
+lazy import asyncio
+lazy import base64
 
 import click
 
 from orchestrator.cli.options import folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.lab.examples.launcher import MERCHANT, check_cluster, create_secrets
 
 _PROGRAM = Path(__file__).parents[2] / "lab" / "examples" / "shop.py"
 _NO_WEBHOOKS = (
@@ -61,12 +65,6 @@ def shop(*, port: int, output: str, folder: ClusterFolder) -> None:
       cluster shop
       cluster shop --source > shop.py
     """
-    import asyncio
-    import base64
-
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.lab.examples.launcher import MERCHANT, check_cluster, create_secrets
-
     config, origin, staff_token = load_config(folder.config), f"http://127.0.0.1:{port}", secrets.token_urlsafe()
     account = check_cluster(config, origin)
     password = os.environ.pop("CLUSTER_PASSWORD", "") or f"{MERCHANT}123"

@@ -3,9 +3,8 @@
 import sys
 
 from nodes.common.startup import quick_imports
+lazy from orchestrator.lab.sandbox.lifecycle import run_detached
 
 if __name__ == "__main__":
     with quick_imports():  # Like a command, it imports what it needs as it runs.
-        from orchestrator.lab.sandbox.lifecycle import run_detached
-
         run_detached(*sys.argv[1:])

@@ -25,6 +25,7 @@ from nodes.http_server.problems import Problem, invalid_request
 from orchestrator.admin.client import AdminClient, connect_gateway
 from orchestrator.admin.money.payments import search_payments
 from orchestrator.lab.sandbox.state import CurrentSandbox, Sandbox
+lazy from nodes.gateway.services.settlement.schedule import DAY_S, Schedule, parse_times
 
 router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
 
@@ -107,8 +108,6 @@ def _wait_for_gateway(sandbox: Sandbox, before: datetime, after: datetime) -> No
 
 def _next_closing_us(sandbox: Sandbox, now: datetime) -> int:
     """Return the Unix time at which the schedule next closes a settlement window."""
-    from nodes.gateway.services.settlement.schedule import DAY_S, Schedule, parse_times  # It would slow the start.
-
     at, every = sandbox.config.settlement.close_at, sandbox.config.settlement.close_every
     schedule = Schedule(parse_times(at)) if at else Schedule(close_every=every or DAY_S)
     return schedule.next_close_us(int(now.timestamp() * 1e6), ZoneInfo(sandbox.config.time_zone))

@@ -18,9 +18,9 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import asdict, dataclass
 from ipaddress import ip_address
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import psutil
+lazy import httpx
 
 from interbank.names import split_address
 from nodes.common.errors import CommandError, ConfigError
@@ -33,9 +33,18 @@ from orchestrator.config.ports import assign_free_ports, reserve_port
 from orchestrator.output.errors import sigterm_as_ctrl_c
 from orchestrator.supervisor.lifecycle.down import stop_cluster
 from orchestrator.supervisor.process import Lifeline, child_environment, module_command
-
-if TYPE_CHECKING:
-    from orchestrator.lab.sandbox.state import Sandbox
+lazy from interbank.money import AMOUNT_MAX
+lazy from nodes.http_server.problems import Problem
+lazy from nodes.telemetry.logs import open_event_log
+lazy from orchestrator.config.cluster_yaml import load_config
+lazy from orchestrator.lab.harness.cluster import ClusterHandle
+lazy from orchestrator.lab.sandbox import customers
+lazy from orchestrator.lab.sandbox.customers import Customers
+lazy from orchestrator.lab.sandbox.files import MERCHANT, MERCHANT_PASSWORD, adapt_files
+lazy from orchestrator.lab.sandbox.proxy import create_app
+lazy from orchestrator.lab.sandbox.server import create_tls_context, serve
+lazy from orchestrator.lab.sandbox.state import Sandbox
+lazy from orchestrator.supervisor.lifecycle.up import join_or_start, prepare
 
 _DISPOSABLE = ".disposable-sandbox"
 """A directory is deleted only if this marker file contains the directory's own path, which protects copies."""
@@ -124,8 +133,6 @@ def call_test_route(folder: ClusterFolder, path: str, **fields: object) -> dict[
 
     A decline returns the declined transaction. Raises `CommandError` for any other error.
     """
-    import httpx
-
     details = read_details(folder)
     try:
         response = httpx.post(
@@ -186,8 +193,6 @@ def _choose_folder(options: SandboxOptions) -> Iterator[ClusterFolder]:
 @contextmanager
 def _prepare(folder: ClusterFolder, options: SandboxOptions) -> Iterator[socket.socket]:
     """Bind the proxy's port and write the sandbox's files."""
-    from orchestrator.lab.sandbox.files import adapt_files
-
     with _listen(options.listen or f"localhost:{reserve_port()}") as listener:
         if not options.directory:
             init_folder(folder.root)
@@ -240,19 +245,10 @@ def _watch(folder: ClusterFolder, options: SandboxOptions) -> Callable[[], bool]
 
 def _bring_up(folder: ClusterFolder, lifeline_fd: int) -> Sandbox:
     """Start the cluster, and return once the gateway has issued the shop's key. Other nodes may take longer."""
-    from orchestrator.config.cluster_yaml import load_config
-    from orchestrator.supervisor.lifecycle.up import join_or_start, prepare
-
     config = load_config(folder.config)
     join_or_start(folder, lambda: prepare(config), timeout_s=TIMEOUT_S, lifeline_fd=lifeline_fd)
 
-    # Everything else, including what `_serve` needs, is imported while the nodes start.
-    from interbank.money import AMOUNT_MAX
-    from orchestrator.lab.harness.cluster import ClusterHandle
-    from orchestrator.lab.sandbox import customers, proxy, server  # noqa: F401
-    from orchestrator.lab.sandbox.files import MERCHANT, MERCHANT_PASSWORD
-    from orchestrator.lab.sandbox.state import Sandbox
-
+    _ = create_app, serve  # What `_serve` needs is imported while the nodes start.
     customers.hash_predefined_passwords()
     cluster = ClusterHandle(folder, MERCHANT_PASSWORD, lifeline_fd)
     require_nodes(folder.control_socket, lambda nodes: any(n.is_ready for n in nodes if n.role == GATEWAY))
@@ -266,13 +262,6 @@ async def _serve(
     on_ready: Callable[[Details], None],
     has_ended: Callable[[], bool],
 ) -> None:
-    from nodes.http_server.problems import Problem
-    from nodes.telemetry.logs import open_event_log
-    from orchestrator.lab.sandbox.customers import Customers
-    from orchestrator.lab.sandbox.files import MERCHANT
-    from orchestrator.lab.sandbox.proxy import create_app
-    from orchestrator.lab.sandbox.server import create_tls_context, serve
-
     folder, config, cluster = sandbox.folder, sandbox.config, sandbox.cluster
     ip, port = listener.getsockname()[:2]
     host = "localhost" if ip == "127.0.0.1" or ip_address(ip).is_unspecified else f"[{ip}]" if ":" in ip else ip

@@ -30,14 +30,15 @@ from orchestrator.supervisor.jobs.definitions import (
 from orchestrator.supervisor.plan import Plan
 from orchestrator.supervisor.process import module_command
 from orchestrator.supervisor.restart_policy import RestartPolicy
+lazy from nodes.core.users.registry import digest_password
+lazy from orchestrator.config.users import read_users, users_with_demo_password
+lazy from orchestrator.pki.certificates import expiry_times
 
 _DEMO_USERS_MAX = 100
 
 
 def make_plan(config: ClusterConfig) -> Plan:
     """Return the plan of a cluster. This creates no file."""
-    from orchestrator.pki.certificates import expiry_times  # slow to import, and `status` uses this module
-
     folder = config.folder
     expiry = expiry_times(folder)
     start_limit, window_s = config.restart.give_up_after
@@ -363,10 +364,6 @@ def _console_command(config: ClusterConfig, member: Member, flags: dict[str, obj
 
 def _demo_user_flags(config: ClusterConfig) -> list[str]:
     """Return the options for the users who have a demo password in users.json, or none if that file is invalid."""
-    # These are slow to import, and `status` uses this module.
-    from nodes.core.users.registry import digest_password
-    from orchestrator.config.users import read_users, users_with_demo_password
-
     flags = []
     with suppress(ConfigError):
         names = users_with_demo_password(config)[:_DEMO_USERS_MAX]

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -25,9 +25,7 @@ from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import Process, finish
 from tests.simulation.simulator.streams import TransactCall
 from tests.support.credentials import COMMIT_LOG_KEY
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 TOKEN_EXPIRES_US = 2**62
 _CALL = ContextVar[TransactCall]("call")

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from nodes.bank import batch as bank_batch
 from nodes.core import consent
@@ -31,9 +31,7 @@ from tests.simulation.simulator.oracle import (
     sum_incoming,
 )
 from tests.simulation.simulator.rule_checks import BankRuleChecks
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 
 class BankBatchChecks(NamedTuple):

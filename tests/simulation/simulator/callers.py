@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -11,9 +11,7 @@ from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import IdempotencyKey, Kind, Transaction
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import BANKS, CALLERS, CURRENCIES, DOLLAR_USER, GATEWAY, USERS, Message
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 _AMOUNTS_MINOR = (1, 50, 120, 250, 300, 301)
 _ODD_USERS = [DOLLAR_USER, "nobody"]

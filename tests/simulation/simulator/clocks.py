@@ -4,18 +4,14 @@ At most one node has a wrong clock, which it keeps if it restarts. The rules and
 two clocks takes no time, and a bank that starts can always learn the true time.
 """
 
-from typing import TYPE_CHECKING
-
 from nodes.common.clock import Clock
 from nodes.core.clocks import MAX_OFFSET_DEFAULT_S, Sample
 from nodes.core.coordinator import Effects, WrongClock
 from nodes.core.models import Decision, IdempotencyKey, Kind, Reason
 from tests.simulation.simulator.network import BANKS, GATEWAY
 from tests.simulation.simulator.oracle import require
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.gateway import Gateway
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.gateway import Gateway
+lazy from tests.simulation.simulator.world import World
 
 DAY_US = 86_400 * 1_000_000
 HOUR_US = 3600 * 1_000_000

@@ -13,7 +13,7 @@ The log is ordered: once a write is acknowledged, the standby has all earlier on
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from nodes.core.models import Decision
 from nodes.core.replication.lease import Lease
@@ -22,9 +22,7 @@ from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY
 from tests.simulation.simulator.oracle import read_decisions
 from tests.simulation.simulator.process import ASYNC_METHODS, finish, open_store
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 Statement = Callable[[], Awaitable[Any]]
 Failure = Enum("Failure", ["lost", "late", "unacknowledged"])

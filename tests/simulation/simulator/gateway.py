@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import groupby, zip_longest
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
@@ -45,9 +45,7 @@ from tests.simulation.simulator.process import Process
 from tests.simulation.simulator.rule_checks import GatewayRuleChecks
 from tests.simulation.simulator.stream_checks import StreamChecks
 from tests.simulation.simulator.streams import BareConnection, StreamConnection
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 TIMEOUT_MS = 2000
 BOOTED_MS = 7_000_000

@@ -5,7 +5,7 @@ holds money for longer, or declines a payment needlessly. Each batch is therefor
 """
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from nodes.core import heuristic
 from nodes.core.coordinator import (
@@ -34,10 +34,7 @@ from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gate
 from tests.simulation.simulator.network import BANKS, GATEWAY
 from tests.simulation.simulator.oracle import read_head, require
 from tests.simulation.simulator.rules import as_requested, find_objections
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
-
+lazy from tests.simulation.simulator.world import World
 
 _OWN_REASONS = Reason.BANK_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED
 """The gateway may give these for a transaction that it has started. rule_checks.py checks that they are true."""

@@ -7,7 +7,7 @@ on it or has crashed. Its answer arrives later, or never.
 from collections import Counter
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from interbank.connector import Answer, Posting, Refusal, Transfer
 from nodes.core.own_ledger import outbox
@@ -16,10 +16,8 @@ from nodes.core.own_ledger.participant import Call, Completion, Lookup
 from tests.simulation.simulator.network import USERS
 from tests.simulation.simulator.own_ledger_checks import LedgerChecks
 from tests.support.memory_ledger import MemoryLedger
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank, Reconciliation
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank, Reconciliation
+lazy from tests.simulation.simulator.world import World
 
 
 class SimulatedLedger(MemoryLedger):

@@ -5,7 +5,7 @@ It also keeps the evidence that invariants.py compares with the disks.
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from interbank.errors import NotStarted, PermissionDenied, TlsError, Unauthenticated
 from interbank.models import PaymentOrder, PaymentView
@@ -42,9 +42,7 @@ from tests.simulation.simulator.own_ledger_checks import OwnLedgerBatchChecks
 from tests.simulation.simulator.process import finish
 from tests.simulation.simulator.snapshot_checks import SnapshotChecks
 from tests.simulation.simulator.told_checks import ToldChecks
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 
 class Observer:

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from interbank import connector
 from interbank.v1 import bank_pb2 as pb
@@ -22,10 +22,8 @@ from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.oracle import read_holds, read_journal, require
 from tests.simulation.simulator.own_ledger_checks import CallChecks, check_balances
 from tests.simulation.simulator.process import finish, suspend
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.institution import Institution
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.institution import Institution
+lazy from tests.simulation.simulator.world import World
 
 _ROUNDS_MAX = 200
 

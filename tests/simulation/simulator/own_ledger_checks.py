@@ -5,7 +5,7 @@ What a transaction must do in the ledger is stated again here, without `nodes.co
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from uuid import UUID
 
 from msgspec import json
@@ -25,11 +25,9 @@ from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import USERS
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.rule_checks import BankRuleChecks
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.institution import SimulatedLedger
-    from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.institution import SimulatedLedger
+lazy from tests.simulation.simulator.own_ledger_bank import OwnLedgerBank
+lazy from tests.simulation.simulator.world import World
 
 _DEBITED = Kind.PAYMENT, Kind.REFUND, Kind.CHARGE, Kind.AUTHORIZATION
 _MANAGED = Kind.DEPOSIT, Kind.WITHDRAWAL, Kind.FREEZE, Kind.UNFREEZE, Kind.CLOSE

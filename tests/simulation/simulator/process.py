@@ -9,17 +9,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from inspect import getmembers, iscoroutinefunction
 from types import coroutine
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nodes.storage.interface import BankStore, GatewayStore
 from nodes.storage.sqlite.bank import SqliteBankStore
 from nodes.storage.sqlite.gateway import SqliteGatewayStore
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import GATEWAY
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
-
+lazy from tests.simulation.simulator.world import World
 
 ASYNC_METHODS = {name for each in (GatewayStore, BankStore) for name, _ in getmembers(each, iscoroutinefunction)}
 _READ_FACTOR = 0.25

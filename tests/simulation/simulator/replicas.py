@@ -8,7 +8,7 @@ A follower only forwards, which the network already simulates as a delay or a lo
 from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from nodes.core.replication.lease import Lease, LeaseTimer
 from nodes.storage.errors import LeaseLost
@@ -19,9 +19,7 @@ from tests.simulation.simulator.gateway import Gateway
 from tests.simulation.simulator.network import CALLS, Message
 from tests.simulation.simulator.oracle import require
 from tests.simulation.simulator.process import finish
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 LEASE_MS = 1500
 

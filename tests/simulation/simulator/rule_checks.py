@@ -7,7 +7,6 @@ own. A start or a yes vote leaves no record, so it must have been right at some 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from math import inf
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -29,9 +28,7 @@ from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import checkout_rules, rules
 from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CUSTOMERS, GATEWAY
 from tests.simulation.simulator.oracle import fold, list_accounts, list_flows, read_journal, require
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 _DAY_US = 86_400_000_000
 _VETOES = {

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from uuid import UUID
 
 import apsw
@@ -47,9 +47,7 @@ from tests.simulation.simulator.disk import Disk, Killed, make_image
 from tests.simulation.simulator.gateway import Call
 from tests.simulation.simulator.network import GATEWAY, Message
 from tests.simulation.simulator.observer import payment_from_request
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 OUTBOX = "outbox"
 """The name of the disk that all shells share, as on one machine."""

@@ -7,7 +7,7 @@ money is conserved across the banks. These checks know nothing about how a snaps
 from collections import Counter
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from interbank.v1 import bank_pb2 as pb
 from nodes.bank import batch as bank_batch
@@ -30,9 +30,7 @@ from tests.simulation.simulator.oracle import (
     without_empty,
 )
 from tests.simulation.simulator.rules import MOVE_MONEY
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 SnapshotId = tuple[int, int]
 """(the gateway's epoch, the number of the snapshot in that epoch)."""

@@ -1,16 +1,12 @@
 """Checks what the gateway's engine hands to the connections, given the results of its batches."""
 
-from typing import TYPE_CHECKING
-
 from nodes.core.models import AttemptKey, DecisionMessage
 from nodes.gateway.banks.stream import Batch
 from nodes.gateway.batch import BatchResult, Connected, Event
 from tests.simulation.simulator.disk import Disk
 from tests.simulation.simulator.network import BANKS
 from tests.simulation.simulator.oracle import read_head, require
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.gateway import Gateway
+lazy from tests.simulation.simulator.gateway import Gateway
 
 
 class StreamChecks:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from math import inf
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import grpc
 from msgspec.structs import replace
@@ -23,9 +23,7 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.wire.codec import key_to_proto
 from tests.simulation.simulator.network import GATEWAY, Message
 from tests.simulation.simulator.oracle import committed_transactions, read_holds, require
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 _NO_LOG: Any = SimpleNamespace(bind=lambda **_: _NO_LOG, info=lambda *_, **__: None)
 _SEVERAL = 3

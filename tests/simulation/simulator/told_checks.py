@@ -5,7 +5,6 @@ with the disk. They are compared with what is durable, and with what was known w
 """
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from nodes.bank.batch import Response
 from nodes.core.coordinator import BankUnavailable, Decided, Overloaded, Superseded
@@ -18,9 +17,7 @@ from tests.simulation.simulator.gateway import STARTED, Gateway
 from tests.simulation.simulator.network import GATEWAY
 from tests.simulation.simulator.oracle import committed_transactions, read_accounts, require
 from tests.simulation.simulator.rules import find_objections
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 
 class ToldChecks:

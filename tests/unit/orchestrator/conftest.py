@@ -5,8 +5,15 @@ from collections import namedtuple
 import pytest
 
 from orchestrator.cli.main import main
+from tests.support.lazy_names import bind_lazy_names
 
 CommandResult = namedtuple("CommandResult", "code stdout stderr")
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _bound_names():
+    """Keep a lazy name from being bound to one test's replacement for the rest of the session."""
+    bind_lazy_names()
 
 
 @pytest.fixture

@@ -10,6 +10,9 @@ from datetime import UTC, date, datetime
 from hashlib import sha256
 from importlib.resources import files
 
+lazy from lxml import etree
+lazy from sepaxml import SepaTransfer
+
 from nodes.core.closed_loop.payouts import Payout, PayoutRun, end_to_end_id, execution_date_of
 from nodes.core.closed_loop.sepa import NOT_PROVIDED, sepa_name
 
@@ -21,9 +24,6 @@ def write_file(run: PayoutRun, payouts: Iterable[Payout]) -> bytes:
     Raises `ValueError` unless the result follows its schema, which requires at least one transfer. Call this in
     a thread, because thousands of transfers take tenths of a second.
     """
-    from lxml import etree  # noqa: PLC0415 - rarely needed
-    from sepaxml import SepaTransfer  # noqa: PLC0415
-
     version, sealed_at = f"pain.001.001.{run.pain_version}", datetime.fromtimestamp(run.sealed_at_us // 10**6, UTC)
     debtor = {"name": sepa_name(run.debtor_name), "IBAN": run.debtor_iban, "currency": run.currency, "batch": True}
     transfers = SepaTransfer(debtor, version, clean=False)

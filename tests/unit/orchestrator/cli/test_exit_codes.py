@@ -10,6 +10,7 @@ from interbank.v1.account_pb2 import ListAccountsResponse
 from orchestrator.admin.doctor import CheckResult
 from orchestrator.config.paths import init_folder
 from tests.support.fake_admin import FakeAdmin
+from tests.support.lazy_names import replace_everywhere
 
 
 def checks(*statuses):
@@ -45,5 +46,5 @@ def test_the_exit_code_reports_the_worst_result(run, tmp_path, monkeypatch, comm
     init_folder(tmp_path)
     assert run(*command.split(), "--unknown").code == (64 if command == "status" else 2)
     for code, result in results.items():
-        monkeypatch.setattr(f"orchestrator.admin.{operation}", Mock(side_effect=[result]))
+        replace_everywhere(monkeypatch, f"orchestrator.admin.{operation}", Mock(side_effect=[result]))
         assert run(*command.split(), "-o", "json").code == code

@@ -15,6 +15,7 @@ from orchestrator.config.paths import init_folder
 from orchestrator.config.users import read_users
 from orchestrator.supervisor.lifecycle import up
 from tests.support.described import node
+from tests.support.lazy_names import replace_everywhere
 
 ROOT = Path(__file__).parents[4]
 
@@ -31,7 +32,11 @@ def up_with(run, monkeypatch, configured):
     """Return a function that runs `up` as if it had started the gateway and these banks."""
 
     def up_with(*banks, output="table"):
-        monkeypatch.setattr(up, "bring_up", lambda *_, **__: ([node("gateway"), *banks], True))
+        replace_everywhere(
+            monkeypatch,
+            "orchestrator.supervisor.lifecycle.up.bring_up",
+            lambda *_, **__: ([node("gateway"), *banks], True),
+        )
         return run("up", "-o", output)
 
     return up_with
@@ -288,7 +293,7 @@ def test_init_reads_amounts_as_every_command_does(run, tmp_path):
 
 
 def test_init_writes_a_real_installation_with_replicas(run, tmp_path, monkeypatch):
-    monkeypatch.setattr("orchestrator.supervisor.postmaster.find_programs", lambda: None)
+    replace_everywhere(monkeypatch, "orchestrator.supervisor.postmaster.find_programs", lambda: None)
     assert run(*REAL, "--bank=TECH", "--replicated", "--commit-log=log", "--free-ports").code == 0
     config = load_config(tmp_path / "campus/cluster.yaml")
     assert {node: len(config.members_of(node)) for node in config.nodes} == {"gateway": 2, "UNI": 2, "TECH": 2}

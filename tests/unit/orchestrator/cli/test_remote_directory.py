@@ -8,6 +8,7 @@ from orchestrator.admin.bank import status
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.deploy.remote_host import export_bank
 from orchestrator.pki.certificates import ensure_certificates
+from tests.support.lazy_names import replace_everywhere
 
 CONFIG = "gateway: {address: 127.0.0.3:1001}\nbanks: {SBI: {address: 127.0.0.2:1002, runs: elsewhere}}\n"
 
@@ -66,7 +67,7 @@ def test_status_asks_as_the_bank_at_the_addresses_in_the_start_script(run, direc
         asked.append((gateway, *nodes))
         return status.BankStatus(tls.identity.name)
 
-    monkeypatch.setattr(status, "fetch_status", fetch_status)
+    replace_everywhere(monkeypatch, "orchestrator.admin.bank.status.fetch_status", fetch_status)
     code, stdout, _ = run("status", "-o", "json", folder=directory / place)
     assert (code, json.loads(stdout)["bank"]) == (0, "SBI")
     assert asked == [("127.0.0.3:1001", "127.0.0.2:1002")]

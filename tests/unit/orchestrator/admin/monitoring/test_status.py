@@ -25,6 +25,7 @@ from orchestrator.admin.monitoring.status import (
     summarize,
 )
 from tests.support.described import node, stopped
+from tests.support.lazy_names import replace_everywhere
 
 NOW = datetime(2026, 3, 1, 12, 0, 0, tzinfo=UTC)
 
@@ -493,7 +494,7 @@ def test_every_user_near_a_daily_limit_is_shown_in_the_clusters_currency():
 def test_watching_on_a_terminal_shows_the_latest_status(run, tmp_path, monkeypatch):
     (tmp_path / "cluster.yaml").touch()
     reports = Mock(side_effect=[[node("HDFC")], [node("SBI")], KeyboardInterrupt()])
-    monkeypatch.setattr("orchestrator.admin.monitoring.status.describe_nodes", reports)
+    replace_everywhere(monkeypatch, "orchestrator.admin.monitoring.status.describe_nodes", reports)
     monkeypatch.setattr("orchestrator.cli.monitoring._WATCH_INTERVAL_S", 0)
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     code, stdout, _ = run("status", "-w", "-o", "wide")

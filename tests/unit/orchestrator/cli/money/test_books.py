@@ -10,6 +10,7 @@ from interbank.v1 import reconciliation_pb2 as pb
 from interbank.v1.settlement_pb2 import ListWindowsResponse, Window
 from nodes.presentation.reconciliation import LINES, line_code
 from tests.support.fake_admin import FakeAdmin
+from tests.support.lazy_names import replace_everywhere
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +37,7 @@ def figures(tmp_path, monkeypatch):
         GetReconciliation=get_reconciliation,
         ListReconciliationItems=lambda _: pb.ListReconciliationItemsResponse(),
     )
-    monkeypatch.setattr("orchestrator.admin.client.connect_gateway", lambda _: nullcontext(gateway))
+    replace_everywhere(monkeypatch, "orchestrator.admin.client.connect_gateway", lambda _: nullcontext(gateway))
     return figures
 
 

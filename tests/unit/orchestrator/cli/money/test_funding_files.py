@@ -23,12 +23,12 @@ from nodes.gateway.services.payments.codec import error_to_proto
 from nodes.rpc import errors
 from nodes.rpc.context import set_caller
 from nodes.storage import database_at
-from orchestrator.admin import client
 from orchestrator.cli.money.accounts import account, payment_refund
 from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.administered import Administered
 from tests.support.gateway.engine import OPERATOR
 from tests.support.gateway.funding import OPENING_MINOR, start_with_banks
+from tests.support.lazy_names import replace_everywhere
 
 pytestmark = pytest.mark.slow
 
@@ -122,7 +122,9 @@ def operator(tmp_path, monkeypatch):
     with start_blocking_portal() as portal:
         operator = Operator(tmp_path, portal)
         portal.call(operator.start)
-        monkeypatch.setattr(client, "connect_gateway", lambda _: nullcontext(operator))
+        replace_everywhere(
+            monkeypatch, "orchestrator.admin.client.connect_gateway", lambda _: nullcontext(operator)
+        )
         yield operator
         portal.call(operator.stop)
 

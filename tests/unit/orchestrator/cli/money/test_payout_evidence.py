@@ -6,9 +6,9 @@ import pytest
 from click.testing import CliRunner
 
 from interbank.errors import invalid_field
-from orchestrator.admin import client
 from orchestrator.cli.money.payout_evidence import dismiss, resolve_debits
 from orchestrator.config.paths import init_folder
+from tests.support.lazy_names import replace_everywhere
 
 
 @pytest.mark.parametrize("part", ["anna=50", "anna@=50", "@UNI=50", "anna@UNI"])
@@ -22,7 +22,7 @@ def test_an_incomplete_account_or_amount_is_refused_with_the_option_and_its_form
 
 @pytest.mark.parametrize("field", ["take_back_account", "take_back_minor"])
 def test_the_gateways_refusal_of_a_stated_amount_names_the_option(tmp_path, monkeypatch, field):
-    monkeypatch.setattr(client, "connect_gateway", connect := MagicMock())
+    replace_everywhere(monkeypatch, "orchestrator.admin.client.connect_gateway", connect := MagicMock())
     connect().__enter__().call.side_effect = invalid_field(field, "must be another")
     connect().__exit__.return_value = False
     arguments = ["E1", "--take-back=anna@UNI=50", "--reason=why", "--by=olga", "-f", str(init_folder(tmp_path)[0])]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.lab.sandbox import lifecycle
+from tests.support.lazy_names import replace_everywhere
 
 
 @pytest.mark.parametrize("bad", ["--origin=shop.example", "--owner-pid=99999999", "--listen=80", "--listen=a:0"])
@@ -13,7 +13,11 @@ def test_a_bad_option_is_a_usage_error(run, bad):
 def test_only_a_detached_sandbox_has_a_default_lifetime(run, monkeypatch):
     lifetimes_s = []
     for name in ("start_sandbox", "run_sandbox"):
-        monkeypatch.setattr(lifecycle, name, lambda options, *_: lifetimes_s.append(options.lifetime_s) or {})
+        replace_everywhere(
+            monkeypatch,
+            f"orchestrator.lab.sandbox.lifecycle.{name}",
+            lambda options, *_: lifetimes_s.append(options.lifetime_s) or {},
+        )
     for options in ("", "--for=5m", "--foreground", "--foreground --for=5m"):
         run("sandbox", "up", *options.split())
     assert lifetimes_s == [3600, 300, None, 300]

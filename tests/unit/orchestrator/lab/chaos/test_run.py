@@ -11,6 +11,7 @@ from orchestrator.lab.chaos.nemesis import KINDS, FaultEvent, FaultStep, Schedul
 from orchestrator.lab.chaos.run import RecoveryTime, RunResult, compute_stats
 from orchestrator.lab.harness.checker import Verdict
 from orchestrator.lab.harness.workload import COMMITTED, DECLINED, UNKNOWN, Attempt, History
+from tests.support.lazy_names import replace_everywhere
 from tests.unit.orchestrator.lab.report_page import ReportPage
 
 GOOD = Verdict("holds", "nothing is held or in doubt", 12, ())
@@ -114,7 +115,7 @@ def test_a_run_in_which_nothing_happened_still_has_a_report(tmp_path):
 
 def test_a_failed_run_exits_with_1_and_keeps_its_folder_with_the_history(run, tmp_path, monkeypatch):
     result, scratch = make_result(tmp_path, GOOD, BAD), tmp_path / "scratch"
-    monkeypatch.setattr("orchestrator.lab.chaos.run.run_chaos", lambda *_: result)
+    replace_everywhere(monkeypatch, "orchestrator.lab.chaos.run.run_chaos", lambda *_: result)
     scratch.mkdir()
     done = run("chaos", "run", "--scratch", str(scratch))
     assert (done.code, done.stdout.splitlines()[-1]) == (1, "FAILED")

@@ -19,6 +19,7 @@ from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from nodes.storage.gateway_tables import save_truncations
 from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.scheme import scheme as scheme
+from tests.support.lazy_names import replace_everywhere
 
 FORMULA = "=cmd|' /C calc'!A0 \u2066rent"
 
@@ -137,7 +138,7 @@ async def test_the_items_of_an_open_window_end_where_its_report_ends(scheme):
 
 async def test_a_report_whose_items_are_missing_fails(scheme, monkeypatch):
     await scheme.pay("alice@HDFC", "bob@ICICI", 1)
-    monkeypatch.setattr("orchestrator.admin.bank.items.fetch_items", lambda *_, **__: [])
+    replace_everywhere(monkeypatch, "orchestrator.admin.bank.items.fetch_items", lambda *_, **__: [])
     await scheme.run("HDFC", "report", "--items", exit_code=8)
 
 
