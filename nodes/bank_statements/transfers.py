@@ -19,8 +19,8 @@ from interbank.v1.bank_statement_pb2 import (
     StatementPart,
 )
 from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS, State
-from nodes.core.closed_loop.batches import shorten
 from nodes.core.closed_loop.skipped_days import SkippedDays, name_days
+from nodes.core.funding.batches import shorten
 from nodes.presentation.declines import explain_decline
 
 _STATES = {

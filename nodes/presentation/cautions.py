@@ -1,7 +1,7 @@
 """The warnings and the advice that an operator's form shows, and that the form's proposal repeats to the approver.
 
 A form takes its text from here, so that the two operators always read the same words. The warnings about a list
-come from `nodes.core.closed_loop.batches.Batch`.
+come from `nodes.core.funding.batches.Batch`.
 """
 
 from collections.abc import Iterable

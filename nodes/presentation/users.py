@@ -7,7 +7,7 @@ from typing import NamedTuple
 from interbank.money import format_money
 from interbank.v1 import admin_pb2
 from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, ProposalStep
-from nodes.core.closed_loop.batches import shorten
+from nodes.core.funding.batches import shorten
 
 INVITED = "invited"
 LINK_EXPIRED = "link expired"

@@ -26,7 +26,7 @@ from nodes.core.closed_loop.payout_evidence import may_recall_top_up
 from nodes.core.closed_loop.real_account import add_days
 from nodes.core.closed_loop.transfer_resolutions import is_depositable
 from nodes.core.models import Decision
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
+from nodes.gateway.services.payments.attempts import load_outcomes
 from nodes.storage.gateway_tables import BANK_TRANSFER, save_bank_transfers
 from nodes.storage.interface import GatewayStore
 

@@ -16,8 +16,8 @@ from msgspec import Struct, field
 
 from interbank.names import format_transaction_id
 from nodes.audit.checkpoint import AuditCheckpoint
-from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.payouts import Payout
+from nodes.core.funding.batches import account_of
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.history.records import LogPosition, Recovery, encode_checkpoints
 from nodes.core.history.witness import STOP_NOTE, Choice, Stop

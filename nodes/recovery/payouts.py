@@ -32,7 +32,7 @@ from nodes.core.closed_loop.payouts import (
 from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.validation import parse_payment_id
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series
+from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.gateway.services.payouts.freezes import find_status_change
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange

@@ -11,7 +11,7 @@ from interbank.money import fold_currency
 from interbank.names import fold_user, is_user_name, normalize_account
 from interbank.sanitize import quote, validate_memo
 from interbank.v1.funding_pb2 import FundingRow
-from nodes.core.closed_loop.batches import normalize_row_id
+from nodes.core.funding.batches import normalize_row_id
 from nodes.core.list_limits import FUNDING_ROWS_MAX
 from nodes.core.models import Kind
 

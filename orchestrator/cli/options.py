@@ -32,7 +32,7 @@ from orchestrator.install import layout
 from orchestrator.supervisor import unit
 lazy from interbank.deadlines import scale_deadlines
 lazy from nodes.common.process import exit_with_parent
-lazy from nodes.core.closed_loop.short_references import parse_short_reference
+lazy from nodes.core.short_references import parse_short_reference
 lazy from nodes.core.users.display_names import parse_display_name
 lazy from orchestrator.config.cluster_yaml import load_config
 lazy from orchestrator.config.topology import ADDRESS_OVERRIDES

@@ -26,7 +26,7 @@ from interbank.names import (
 from interbank.sanitize import describe_character
 from nodes.common.durations import parse_duration
 from nodes.common.location import parse_postgres_url
-from nodes.core.closed_loop.sepa import PAIN_VERSIONS
+from nodes.core.funding.sepa import PAIN_VERSIONS
 from nodes.core.process_names import API, CONSOLE, CUSTOMER_CONSOLE
 from nodes.core.users.providers import DISCOVERY_RULE, is_endpoint
 lazy from nodes.presentation.mails import list_languages

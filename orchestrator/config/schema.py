@@ -14,8 +14,8 @@ from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
 from interbank.money import parse_amount
 from interbank.names import normalize_bic, normalize_iban, parse_time_zone, split_address
 from nodes.core.clocks import IDLE_TIMEOUT_DEFAULT_S, MAX_OFFSET_DEFAULT_S
-from nodes.core.closed_loop.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
-from nodes.core.closed_loop.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
+from nodes.core.funding.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
+from nodes.core.funding.top_up import HOLDER_MAX, TEXT_MAX, normalize_line
 from nodes.core.process_names import CONSOLE
 from nodes.core.users.passkeys import passkey_host
 from nodes.core.users.providers import (

@@ -38,7 +38,7 @@ from interbank.v1 import (
     proposal_pb2_grpc,
 )
 from nodes.common.files import atomic_write
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.core.models import LOST_MEMO, Kind
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder

@@ -10,8 +10,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from nodes.core.closed_loop.short_references import short_reference
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
+from nodes.core.short_references import short_reference
 from tests.deployments.guide import Guide
 from tests.deployments.package_site import HOME, NAMES, Site, build_package
 from tests.deployments.rig import CACHE, PACKAGED, UNPACKAGED, download_wheels

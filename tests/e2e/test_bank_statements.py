@@ -21,7 +21,7 @@ from interbank.deadlines import deadlines
 from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
 from interbank.v1.payout_pb2 import PayoutRun, PlanPayoutRunRequest
 from nodes.core.closed_loop.payouts import Note, end_to_end_id
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.presentation.payouts import NOTE_TEXTS, warn_of_execution
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config

@@ -26,7 +26,7 @@ from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
 from interbank.v1.payout_pb2 import ListPayoutsRequest
 from nodes.common.failpoints import Trigger, arm_failpoint, fired_at_s
 from nodes.common.waiting import Deadline, poll
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.money.payouts import list_payouts
 from orchestrator.config.cluster_yaml import load_config

@@ -11,7 +11,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import bank_statement_pb2
 from interbank.v1.payout_pb2 import ListPayoutsRequest
 from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.money.payouts import list_payouts
 from orchestrator.config.cluster_yaml import load_config

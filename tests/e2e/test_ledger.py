@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from interbank import MandateTerms, Outbox, PaymentOrder, Unavailable, new_payment_id
 from nodes.common.errors import CommandError
-from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.short_references import short_reference
 from orchestrator.admin.money.payments import fetch_latest
 from orchestrator.cli.main import cluster as cluster_command
 from orchestrator.config.cluster_yaml import load_config

@@ -12,7 +12,7 @@ import pytest
 from playwright.sync_api import expect
 
 from interbank import MandateTerms
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.security.passwords import hash_password
 from tests.support import camt
 from tests.support.browser import PHONE, Device, button, look_at

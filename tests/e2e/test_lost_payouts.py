@@ -15,7 +15,7 @@ from playwright.sync_api import expect
 
 from interbank.deadlines import deadlines
 from interbank.v1.reconciliation_pb2 import GetReconciliationRequest
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config
 from tests.support import camt

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.short_references import short_reference
 from tests.support.browser import assert_accessible
 from tests.support.running_cluster import RunningCluster
 

@@ -34,7 +34,7 @@ from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import SESSION_SCOPE_APPROVAL, SESSION_SCOPE_CUSTOMER
 from interbank.v1.settlement_pb2 import GetWindowRequest
-from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.short_references import short_reference
 from nodes.http_server.statements import read_parts
 from nodes.web.base.cookie_jar import flow_cookie_name
 from nodes.web.customers.app import create_app

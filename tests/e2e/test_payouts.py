@@ -17,9 +17,9 @@ from playwright.sync_api import expect
 
 from interbank import NotStarted
 from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
-from nodes.core.closed_loop.batches import Row, payout_row_id
+from nodes.core.funding.batches import Row, payout_row_id
 from nodes.core.validation import format_payment_id
-from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.payments.attempts import Series
 from orchestrator.admin.client import connect_gateway
 from orchestrator.admin.registry.apply import apply_additions
 from orchestrator.config.cluster_yaml import load_config

@@ -11,7 +11,7 @@ import pytest
 import segno
 from playwright.sync_api import expect
 
-from nodes.core.closed_loop.top_up import find_references, reference_of
+from nodes.core.funding.top_up import find_references, reference_of
 from tests.support.browser import assert_accessible
 from tests.support.replicated import ReplicatedCluster
 

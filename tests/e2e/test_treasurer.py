@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 from playwright.sync_api import expect
 
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from tests.support import camt
 from tests.support.browser import Device, button, look_at
 from tests.support.pages import HOSTILE

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec import json
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.batches import PASSING_REASONS, account_of
+from nodes.core.funding.batches import PASSING_REASONS, account_of
 from nodes.core.models import Decision, Record
 
 ENTRIES_MAX = 50_000
@@ -212,7 +212,7 @@ class BankTransfer(Record, frozen=True):
 
     @property
     def row_id(self) -> str:
-        """The idempotency key of the transfer's deposit (`nodes.core.closed_loop.batches.Row`)."""
+        """The idempotency key of the transfer's deposit (`nodes.core.funding.batches.Row`)."""
         return f"transfer {self.id}"
 
     def close(self, outcome: Decision | None = None) -> BankTransfer:

@@ -6,8 +6,8 @@ from enum import StrEnum
 from stdnum import iban as iban_registry
 
 from interbank.names import normalize_iban
-from nodes.core.closed_loop.sepa import SEPA_COUNTRIES
-from nodes.core.closed_loop.top_up import HOLDER_MAX, normalize_line
+from nodes.core.funding.sepa import SEPA_COUNTRIES
+from nodes.core.funding.top_up import HOLDER_MAX, normalize_line
 from nodes.core.users.registry import Bank
 
 _HOLDER_DIGITS_MAX = 9

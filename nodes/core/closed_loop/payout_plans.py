@@ -17,7 +17,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from interbank.money import PAYMENT_MAX
-from nodes.core.closed_loop.batches import Funds
 from nodes.core.closed_loop.payout_destinations import held_until_us, is_void
 from nodes.core.closed_loop.payout_resolutions import keeps_out_of_runs
 from nodes.core.closed_loop.payouts import (
@@ -31,7 +30,8 @@ from nodes.core.closed_loop.payouts import (
     PayoutState,
     state_of,
 )
-from nodes.core.closed_loop.sepa import EEA_COUNTRIES, sepa_name
+from nodes.core.funding.batches import Funds
+from nodes.core.funding.sepa import EEA_COUNTRIES, sepa_name
 from nodes.core.users.name_search import NameSearch
 from nodes.core.users.registry import User
 

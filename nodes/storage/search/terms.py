@@ -18,10 +18,10 @@ from typing import NamedTuple
 from zlib import crc32
 
 from interbank.names import format_transaction_id
-from nodes.core.closed_loop.short_references import reference_number, short_reference
 from nodes.core.kinds import HIDDEN, LISTED
 from nodes.core.mandates import mandate_of
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Record, Transaction
+from nodes.core.short_references import reference_number, short_reference
 
 Term = int | tuple[int | str | bytes, ...]
 """An amount, or a tuple that begins with one of the tags below."""

@@ -9,7 +9,7 @@ from decimal import Decimal
 from babel import dates, numbers
 
 from interbank import PaymentView, money
-from nodes.core.closed_loop import top_up
+from nodes.core.funding import top_up
 from nodes.presentation import mandates
 from nodes.web.base.i18n import ENGLISH, N_, _, current_locale, pgettext
 

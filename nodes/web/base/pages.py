@@ -22,7 +22,7 @@ from interbank.enums import describe_role
 from interbank.names import transaction_id_from_key
 from interbank.v1 import checkout_pb2
 from nodes.core import kinds
-from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.short_references import short_reference
 from nodes.presentation import cautions, payment_recalls
 from nodes.presentation.declines import explain_decline
 from nodes.presentation.explain import describe_request_state

@@ -11,9 +11,9 @@ from interbank.deadlines import deadlines
 from interbank.money import format_amount
 from interbank.v1.member_bank_pb2 import BankPayment, ListBankPaymentsRequest, ListBankPaymentsResponse
 from nodes.common.local_time import format_local, to_local
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.kinds import CUSTOMER_TRANSFERS
 from nodes.core.models import Kind, Outcome, Reason
+from nodes.core.short_references import short_reference
 from orchestrator.admin.bank.client import BankClient
 from orchestrator.output.console import stream_table
 

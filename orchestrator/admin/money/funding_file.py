@@ -18,7 +18,7 @@ from interbank.v1.funding_pb2 import (
 )
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TransactionKind
 from nodes.common.errors import CommandError
-from nodes.core.closed_loop.batches import ErrorCode
+from nodes.core.funding.batches import ErrorCode
 from nodes.core.models import Kind
 from nodes.spreadsheets.funding_file import FundingFile
 from orchestrator.admin.client import AdminClient

@@ -9,8 +9,8 @@ import click
 
 from interbank.csv_writer import Dialect
 from interbank.typed_amounts import read_amount
-from nodes.core.closed_loop.short_references import parse_short_reference
 from nodes.core.payment_recalls import RecallReason, RecallState
+from nodes.core.short_references import parse_short_reference
 from orchestrator.cli.bank.connection import bank_options, connect
 from orchestrator.cli.options import Group, dialect_option, output_option
 from orchestrator.output.errors import DECLINED

@@ -17,10 +17,10 @@ from interbank.names import (
 )
 from interbank.typed_amounts import read_amount
 from nodes.common.errors import CommandError
-from nodes.core.closed_loop.batches import is_derived_id
-from nodes.core.closed_loop.short_references import parse_short_reference
+from nodes.core.funding.batches import is_derived_id
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import BY_OPERATOR, Kind, Reason
+from nodes.core.short_references import parse_short_reference
 from nodes.presentation.declines import explain_decline
 from orchestrator.cli.money.bank_statements import deposit_statement
 from orchestrator.cli.money.funding_files import cash_option, deposit_file, withdraw_file

@@ -10,7 +10,7 @@ import click
 from interbank.money import format_money
 from interbank.names import payment_id_from_key
 from nodes.common.progress import Progress
-from nodes.core.closed_loop.batches import describe_largest
+from nodes.core.funding.batches import describe_largest
 from nodes.core.list_limits import COMMAND_ROWS_MAX
 from nodes.core.models import Kind, Reason
 from nodes.presentation.declines import explain_decline

@@ -10,11 +10,11 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop import top_up
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.real_account import RealAccount
+from nodes.core.funding import top_up
 from nodes.core.models import Decision, Transaction
-from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.payments.attempts import Series
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import save_bank_transfers
 

@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 from interbank.api_key_format import api_key_id
 from interbank.names import format_transaction_id
 from nodes.core.closed_loop.real_account import RealAccount
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import Decision, Kind
 from nodes.core.process_names import GATEWAY
+from nodes.core.short_references import short_reference
 from nodes.storage import database_at
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.lab.bench.campus import till_key

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import BankTransfer
 from nodes.core.closed_loop.real_account import RealAccount, add_days
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Window
 from nodes.storage import database_at

@@ -20,8 +20,8 @@ import httpx
 
 from interbank.money import format_money
 from interbank.v1.bank_statement_pb2 import ListUnmatchedTransfersRequest
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import THE_BANK
+from nodes.core.short_references import short_reference
 from nodes.web.base.cookies import till_cookie_name
 from orchestrator.admin.client import connect_gateway
 from orchestrator.config.cluster_yaml import load_config

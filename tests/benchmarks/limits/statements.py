@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from interbank import ClientError
 from interbank.deadlines import deadlines
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.security.passwords import hash_password
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.config.ports import assign_free_ports

@@ -5,7 +5,7 @@ from itertools import count
 from random import Random
 
 from interbank.v1 import bank_statement_pb2 as pb
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from tests.simulation.books.model import (
     BANK,
     CURRENCY,

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from nodes.core.closed_loop.real_account import AccountCheck
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.storage.gateway_tables import ACCOUNT_CHECK, save_rows
 from nodes.storage.registry_change import store_registry_change
 

@@ -9,10 +9,10 @@ from interbank.v1 import account_pb2 as pb
 from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, TRANSACTION_KIND_FREEZE
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import is_derived_id
-from nodes.core.closed_loop.short_references import short_reference
+from nodes.core.funding.batches import is_derived_id
 from nodes.core.kinds import FROM_BANK, FUNDING
 from nodes.core.models import Kind, Reason, Transaction
+from nodes.core.short_references import short_reference
 from nodes.gateway.access import Access
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine

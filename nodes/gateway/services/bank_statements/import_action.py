@@ -22,8 +22,8 @@ from nodes.bank_statements.transfers import (
 )
 from nodes.common.scheduling.pacing import paced
 from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.batches import describe_largest, limit
-from nodes.core.closed_loop.batches import shorten as list_some
+from nodes.core.funding.batches import describe_largest, limit
+from nodes.core.funding.batches import shorten as list_some
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field
 from nodes.gateway.services.bank_statements.codec import parse_correction

@@ -34,14 +34,12 @@ from nodes.core.closed_loop.bank_transfers import (
     state_of,
 )
 from nodes.core.closed_loop.batch_bookings import split_sums
-from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.equal_credits import RECENT_DAYS
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
 from nodes.core.closed_loop.statement_parts import Statement
 from nodes.core.closed_loop.statement_refusals import CorrectionOrder
 from nodes.core.closed_loop.statements import Plan, Recorded, plan_import
-from nodes.core.closed_loop.top_up import find_references, guess_references, reference_of
 from nodes.core.closed_loop.transfer_resolutions import (
     find_settlement_obstacle,
     is_depositable,
@@ -49,6 +47,8 @@ from nodes.core.closed_loop.transfer_resolutions import (
     may_dismiss_with_others,
     needs_disposition,
 )
+from nodes.core.funding.batches import account_of
+from nodes.core.funding.top_up import find_references, guess_references, reference_of
 from nodes.core.models import Decision, Reason
 from nodes.core.totals import Flows
 from nodes.gateway.batch import GatewayState, ReadState
@@ -65,8 +65,8 @@ from nodes.gateway.services.bank_statements.codec import (
 )
 from nodes.gateway.services.bank_statements.payouts import Marks, find_diverted, find_marks, name_sums
 from nodes.gateway.services.bank_statements.waiting import find_waiting
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.preview import read_bank
+from nodes.gateway.services.payments.attempts import load_outcomes
 from nodes.rpc.errors import FailedPrecondition, Unavailable
 from nodes.storage.copy import pages
 

@@ -27,12 +27,12 @@ from interbank.names import split_account
 from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE, ACCOUNT_STATUS_CLOSED, Balance
 from nodes.core.closed_loop import recalls as rules
-from nodes.core.closed_loop import top_up
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State, is_worth_repeating
-from nodes.core.closed_loop.batches import Row, account_of
 from nodes.core.closed_loop.payout_evidence import may_recall_top_up
 from nodes.core.closed_loop.payout_resolutions import to_words
 from nodes.core.closed_loop.payouts import UNSETTLED, Payout, PayoutState, state_of
+from nodes.core.funding import top_up
+from nodes.core.funding.batches import Row, account_of
 from nodes.core.models import Decision, Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
@@ -41,8 +41,8 @@ from nodes.gateway.services.bank_statements.outcomes import page_open_items, rea
 from nodes.gateway.services.bank_statements.payouts import Marks
 from nodes.gateway.services.bank_statements.resolutions import Choice, Request
 from nodes.gateway.services.bank_statements.waiting import list_withdrawn_accounts
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payments.attempts import load_outcomes
 from nodes.gateway.services.payout_evidence.stops import describe_entry
 from nodes.gateway.services.users.claims import record_claims
 from nodes.presentation.declines import explain_decline

@@ -10,7 +10,7 @@ from interbank.v1 import proposal_pb2
 from interbank.v1.proposal_pb2 import ProposalStep
 from nodes.bank_statements.transfers import DISPOSITIONS, count_and_total
 from nodes.core.closed_loop.bank_transfers import Disposition, State
-from nodes.core.closed_loop.batches import describe_largest, is_final_decline, shorten
+from nodes.core.funding.batches import describe_largest, is_final_decline, shorten
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason

@@ -21,11 +21,11 @@ from interbank.v1 import bank_statement_pb2 as pb
 from interbank.v1 import bank_statement_pb2_grpc
 from interbank.v1.payment_pb2 import DeclineReason
 from nodes.common.scheduling.pacing import paced
-from nodes.core.closed_loop import top_up
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State, is_worth_repeating
-from nodes.core.closed_loop.batches import Row
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.transfer_resolutions import answer
+from nodes.core.funding import top_up
+from nodes.core.funding.batches import Row
 from nodes.core.models import Kind
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field

@@ -5,7 +5,7 @@ from interbank.sanitize import quote
 from interbank.v1 import proposal_pb2
 from interbank.v1.funding_pb2 import RunBatchRequest, RunBatchResponse
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, OUTCOME_DECLINED
-from nodes.core.closed_loop.batches import (
+from nodes.core.funding.batches import (
     PASSING_REASONS,
     Progress,
     describe_largest,

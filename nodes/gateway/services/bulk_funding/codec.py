@@ -1,4 +1,4 @@
-"""Converts between the messages of funding.proto and a `nodes.core.closed_loop.batches.Batch`."""
+"""Converts between the messages of funding.proto and a `nodes.core.funding.batches.Batch`."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -10,7 +10,7 @@ from interbank.sanitize import quote, validate_memo
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1.account_pb2 import ChangeAccountRequest
 from interbank.v1.payment_pb2 import DeclineReason, Outcome, TransactionKind
-from nodes.core.closed_loop.batches import Batch, Progress, Row, is_payout_row_id, normalize_row_id
+from nodes.core.funding.batches import Batch, Progress, Row, is_payout_row_id, normalize_row_id
 from nodes.core.kinds import FUNDING
 from nodes.core.list_limits import COMMAND_ROWS_MAX
 from nodes.core.models import Kind, Transaction

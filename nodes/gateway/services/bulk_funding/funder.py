@@ -1,6 +1,6 @@
 """Orders many deposits or withdrawals, so that a repeat moves only the money that has not moved yet.
 
-The decisions under the rows' payment IDs (`nodes.gateway.services.bulk_funding.attempts`) are the only record of a
+The decisions under the rows' payment IDs (`nodes.gateway.services.payments.attempts`) are the only record of a
 run. A run may therefore be interrupted at any point, and several runs may order the same rows at once.
 
 A run for a proposal does only what its approver has accepted, because one operator can finish it alone. It does
@@ -16,23 +16,23 @@ from msgspec.structs import replace
 
 from interbank.money import format_money
 from nodes.common.scheduling.pacing import paced
-from nodes.core.closed_loop.batches import Batch, Row, account_of, is_final_decline
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.coordinator import Decided, RecordConflict
+from nodes.core.funding.batches import Batch, Row, account_of, is_final_decline
 from nodes.core.idempotency import IdempotencyConflict
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
-from nodes.gateway.services.bulk_funding.attempts import (
+from nodes.gateway.services.bulk_funding.codec import parse_row
+from nodes.gateway.services.bulk_funding.preview import match_batch, refuse_contradictions, refuse_lost_row_ids
+from nodes.gateway.services.payments.attempts import (
     Series,
     load_series,
     prefix_of,
     read_series,
     scan_committed,
 )
-from nodes.gateway.services.bulk_funding.codec import parse_row
-from nodes.gateway.services.bulk_funding.preview import match_batch, refuse_contradictions, refuse_lost_row_ids
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable

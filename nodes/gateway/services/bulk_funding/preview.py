@@ -1,4 +1,4 @@
-"""Gathers the records and balances for `nodes.core.closed_loop.batches`."""
+"""Gathers the records and balances for `nodes.core.funding.batches`."""
 
 import asyncio
 from collections import defaultdict
@@ -7,12 +7,12 @@ from functools import partial
 from itertools import chain
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
-from nodes.core.closed_loop.batches import Batch, Funds, Row, account_of, respell_row_id, shorten
+from nodes.core.funding.batches import Batch, Funds, Row, account_of, respell_row_id, shorten
 from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.bulk_funding.attempts import Series, has_row_id, read_series, scan_committed
+from nodes.gateway.services.payments.attempts import Series, has_row_id, read_series, scan_committed
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
 from nodes.storage.copy import pages
 

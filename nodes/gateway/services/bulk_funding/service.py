@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from interbank.v1 import funding_pb2 as pb
 from interbank.v1 import funding_pb2_grpc
-from nodes.core.closed_loop.batches import Progress
+from nodes.core.funding.batches import Progress
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names
 from nodes.gateway.services.bulk_funding import actions

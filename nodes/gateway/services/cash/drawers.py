@@ -12,8 +12,8 @@ from interbank.money import PAYMENT_MAX, format_money
 from interbank.names import format_transaction_id, split_account
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
-from nodes.core.closed_loop.batches import Row
-from nodes.core.closed_loop.write_offs import is_write_off
+from nodes.core.funding.batches import Row
+from nodes.core.funding.write_offs import is_write_off
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Decision, Kind, Transaction
 from nodes.core.users.registry import User
@@ -21,9 +21,9 @@ from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
-from nodes.gateway.services.bulk_funding.attempts import prefix_of
 from nodes.gateway.services.bulk_funding.codec import parse_row
 from nodes.gateway.services.cash.floats import find_committed, find_provision, float_bank, load_float_minor
+from nodes.gateway.services.payments.attempts import prefix_of
 from nodes.gateway.services.payments.codec import payment_id_from_request
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable, invalid_fields
 from nodes.storage.search import terms

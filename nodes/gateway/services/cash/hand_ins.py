@@ -12,14 +12,14 @@ from typing import NamedTuple
 from interbank.money import PAYMENT_MAX, format_money
 from interbank.names import format_transaction_id
 from interbank.v1 import cash_pb2 as pb
-from nodes.core.closed_loop.batches import Row, account_of
+from nodes.core.funding.batches import Row, account_of
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Decision, Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series, prefix_of
 from nodes.gateway.services.cash.drawers import START_AGAIN, find_drawer, parse_account, signed_minor
+from nodes.gateway.services.payments.attempts import Series, load_series, prefix_of
 from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable
 

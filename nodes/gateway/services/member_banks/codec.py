@@ -5,8 +5,8 @@ from collections.abc import Collection, Iterable
 
 from interbank.names import BANK_NAME_RULE, is_address_list, is_bank_name, normalize_bic, normalize_iban
 from interbank.v1 import admin_pb2 as pb
-from nodes.core.closed_loop import top_up
-from nodes.core.closed_loop.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
+from nodes.core.funding import top_up
+from nodes.core.funding.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
 from nodes.core.users.providers import (
     DEFAULT_CLAIM,
     DISCOVERY_RULE,

@@ -6,8 +6,8 @@ from functools import partial
 
 from interbank.names import fold_bank
 from interbank.v1 import bank_pb2, payment_pb2
-from nodes.core.closed_loop.top_up import reference_of
 from nodes.core.coordinator import BankUnknown
+from nodes.core.funding.top_up import reference_of
 from nodes.core.users.registry import Bank
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from interbank.file_registration import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
 from interbank.v1 import file_pb2 as pb
-from nodes.core.closed_loop.batches import SAVED_DATE, ZERO_DECIMALS
+from nodes.core.funding.batches import SAVED_DATE, ZERO_DECIMALS
 from nodes.core.models import LOST_MEMO, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.batch import GatewayState, ReadState

@@ -17,9 +17,9 @@ from itertools import count
 from interbank.names import is_bank_name, is_user_name
 from interbank.sanitize import validate_memo
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.closed_loop.short_references import parse_short_reference
 from nodes.core.kinds import LISTED
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome
+from nodes.core.short_references import parse_short_reference
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.lookup import find_window, parse_id

@@ -12,9 +12,9 @@ from interbank.money import format_money
 from interbank.v1.payout_pb2 import ResolvePayoutsRequest
 from nodes.core.closed_loop import payout_evidence as rules
 from nodes.core.closed_loop.bank_transfers import BankTransfer
-from nodes.core.closed_loop.batches import limit, shorten
 from nodes.core.closed_loop.payout_resolutions import UNPAID
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution
+from nodes.core.funding.batches import limit, shorten
 from nodes.gateway.batch import ReadState
 from nodes.gateway.services.payout_evidence.stops import describe_entry, read_recalls
 from nodes.rpc.errors import FailedPrecondition

@@ -4,12 +4,12 @@ from typing import NamedTuple
 
 from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import BankTransfer, digest
-from nodes.core.closed_loop.batches import account_of, shorten
 from nodes.core.closed_loop.coverage import Coverage
 from nodes.core.closed_loop.payout_evidence import day_of, find_unconfirmed, may_recall_top_up
 from nodes.core.closed_loop.payouts import PayoutRun
 from nodes.core.closed_loop.real_account import Correction
 from nodes.core.closed_loop.skipped_days import name_days
+from nodes.core.funding.batches import account_of, shorten
 from nodes.core.history.witness import GONE_BACK, REMEDY
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState

@@ -4,9 +4,9 @@ from interbank.v1.payout_pb2 import ResolveDebitsRequest
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.bank_statements.transfers import describe_state
 from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.batches import shorten
 from nodes.core.closed_loop.payout_resolutions import is_paid, to_words
 from nodes.core.closed_loop.payouts import Payout, state_of
+from nodes.core.funding.batches import shorten
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names

@@ -14,7 +14,7 @@ from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import Item
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series
+from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.storage.copy import pages
 from nodes.storage.interface import GatewayStore
 

@@ -14,7 +14,7 @@ lazy from lxml import etree
 lazy from sepaxml import SepaTransfer
 
 from nodes.core.closed_loop.payouts import Payout, PayoutRun, end_to_end_id, execution_date_of
-from nodes.core.closed_loop.sepa import NOT_PROVIDED, sepa_name
+from nodes.core.funding.sepa import NOT_PROVIDED, sepa_name
 
 
 def write_file(run: PayoutRun, payouts: Iterable[Payout]) -> bytes:

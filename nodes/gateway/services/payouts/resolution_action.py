@@ -7,8 +7,8 @@ from interbank.money import format_money
 from interbank.v1.payout_pb2 import ResolvePayoutsRequest
 from interbank.v1.proposal_pb2 import STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.core.closed_loop import payout_resolutions as rules
-from nodes.core.closed_loop.batches import limit, shorten
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, end_to_end_id, state_of
+from nodes.core.funding.batches import limit, shorten
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.people import read_owner_names

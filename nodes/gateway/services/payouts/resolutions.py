@@ -20,8 +20,8 @@ from interbank.v1 import payout_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_FROZEN, Balance
 from nodes.common.clock import clock
 from nodes.core.closed_loop import payout_resolutions as rules
-from nodes.core.closed_loop.batches import PASSING_REASONS
 from nodes.core.closed_loop.payouts import Payout, PayoutDestination, PayoutResolution
+from nodes.core.funding.batches import PASSING_REASONS
 from nodes.core.models import Decision, Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine

@@ -9,9 +9,9 @@ from functools import partial
 from interbank.money import format_money
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1 import proposal_pb2
-from nodes.core.closed_loop.batches import describe_largest, shorten
 from nodes.core.closed_loop.payout_plans import review_order
 from nodes.core.closed_loop.payouts import LeftOut, Note, Payout, PayoutRun, PayoutState, state_of
+from nodes.core.funding.batches import describe_largest, shorten
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field

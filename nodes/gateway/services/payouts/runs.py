@@ -11,7 +11,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import account_of, is_final_decline
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payout_plans import Payee, find_obstacle, is_expired, void_earlier_plans
 from nodes.core.closed_loop.payouts import (
@@ -23,12 +22,13 @@ from nodes.core.closed_loop.payouts import (
     payout_id_of,
     state_of,
 )
+from nodes.core.funding.batches import account_of, is_final_decline
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.gateway.services.payout_evidence.stops import require_not_gone_back, require_startable
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.gateway.services.payouts.records import PAGE, load_payees, load_started_runs, read_payouts, require_run

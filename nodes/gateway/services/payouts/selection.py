@@ -6,7 +6,7 @@ from typing import NamedTuple
 from interbank.v1 import payout_pb2 as pb
 from nodes.core.closed_loop import payout_resolutions as rules
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutRun
-from nodes.core.closed_loop.sepa import PAYOUTS_PER_RUN_MAX
+from nodes.core.funding.sepa import PAYOUTS_PER_RUN_MAX
 from nodes.gateway.batch import ReadState
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.services.proposals.action import current_approval

@@ -19,7 +19,7 @@ from nodes.core.models import BY_OPERATOR
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import Item, page_open_items
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series
+from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.gateway.services.payout_evidence.coverage import find_missing_since_recovery
 from nodes.gateway.services.payouts.freezes import find_frozen_out
 from nodes.gateway.services.payouts.selection import Selection

@@ -26,7 +26,7 @@ from nodes.core.process_names import GATEWAY
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series
+from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.gateway.services.payments.lookup import not_found
 from nodes.presentation.declines import explain_declined_reversal
 from nodes.rpc.errors import RETRY_AFTER_S, Unavailable

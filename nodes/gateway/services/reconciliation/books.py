@@ -28,8 +28,8 @@ from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import page_open_items
-from nodes.gateway.services.bulk_funding.attempts import Series, load_series
 from nodes.gateway.services.cash.floats import load_float_minor
+from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.settlement.accounts import read_closing_balances
 from nodes.gateway.services.settlement.balances import read_closing_total

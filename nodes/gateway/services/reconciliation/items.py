@@ -19,15 +19,15 @@ from interbank.names import format_transaction_id
 from interbank.v1 import reconciliation_pb2 as pb
 from nodes.core.closed_loop import reconciliation as rules
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
-from nodes.core.closed_loop.batches import account_of
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, end_to_end_id
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Line, Signs
+from nodes.core.funding.batches import account_of
 from nodes.core.models import Decision
 from nodes.core.settlement import Debt
 from nodes.gateway.batch import ReadState
 from nodes.gateway.registry.people import read_owner_names
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.cash.drawers import find_hand_in
+from nodes.gateway.services.payments.attempts import load_outcomes
 from nodes.gateway.services.payments.codec import memo_of
 from nodes.gateway.services.reconciliation.books import Books, local_day
 from nodes.gateway.services.settlement.accounts import page_closing_balances

@@ -15,7 +15,7 @@ from nodes.core.models import Decision
 from nodes.core.users.registry import Fingerprint, Task, User
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes, load_series
+from nodes.gateway.services.payments.attempts import Series, load_outcomes, load_series
 from nodes.storage.gateway_tables import save_payouts
 from nodes.storage.interface import GatewayStore
 

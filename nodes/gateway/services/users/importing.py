@@ -30,7 +30,7 @@ from interbank.sanitize import quote
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import shorten
+from nodes.core.funding.batches import shorten
 from nodes.core.list_limits import MEMBERS_MAX
 from nodes.core.roles import Role
 from nodes.core.users.display_names import CONTACT_SEPARATOR, DisplayName, has_left, refuse_merchant_names

@@ -11,10 +11,10 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED
 from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import shorten
 from nodes.core.closed_loop.payout_destinations import had_iban, held_until_us, is_void
 from nodes.core.closed_loop.payout_plans import has_failed
 from nodes.core.closed_loop.payouts import Note, Payout
+from nodes.core.funding.batches import shorten
 from nodes.core.list_limits import LEAVERS_MAX
 from nodes.core.users.registry import Task, User
 from nodes.gateway.access import Access

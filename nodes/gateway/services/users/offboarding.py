@@ -19,11 +19,11 @@ from msgspec.structs import replace
 from interbank.money import format_money
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import PASSING_REASONS, Row
 from nodes.core.closed_loop.payees import PayeeError, parse_payee
 from nodes.core.closed_loop.payout_destinations import succeed
 from nodes.core.closed_loop.payout_retention import need_their_owner
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination
+from nodes.core.funding.batches import PASSING_REASONS, Row
 from nodes.core.models import BY_OPERATOR, THE_BANK, Decision, Kind, Transaction
 from nodes.core.roles import Role
 from nodes.core.users import registry as rules

@@ -18,7 +18,7 @@ from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_name
 from nodes.gateway.registry.idempotency import KeyedRequest, KeyUse, check_key
-from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes, load_series
+from nodes.gateway.services.payments.attempts import Series, load_outcomes, load_series
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.claims import is_cashier, load_withdrawals, withdrawal_row_id
 from nodes.presentation.declines import explain_decline

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from interbank.deadlines import deadlines
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.activation_pb2 import ActivationLink
-from nodes.core.closed_loop.batches import Row
+from nodes.core.funding.batches import Row
 from nodes.core.models import Kind
 from nodes.core.users import registry as rules
 from nodes.core.users.registry import User
@@ -25,9 +25,9 @@ from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_name
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.credentials.activation import invite, load_contact
+from nodes.gateway.services.payments.attempts import load_outcomes
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.users import task_progress as tasks
 from nodes.rpc.context import Caller, current_caller

@@ -98,7 +98,7 @@ def find_unsent_amount(view: pb.GetOwnCheckoutResponse, order: pb.ApproveRequest
 
 
 def is_top_up(view: pb.GetOwnCheckoutResponse, *, is_from_cashier: bool) -> bool:
-    """Return whether a cashier pays a member, which `nodes.core.closed_loop.figures` counts as a top-up."""
+    """Return whether a cashier pays a member, which `nodes.core.users.figures` counts as a top-up."""
     # A receipt lacks the payee's kind if the payer has run out of lookups.
     may_be_person = view.payee.kind in (payment_pb2.PAYEE_KIND_PERSON, payment_pb2.PAYEE_KIND_UNSPECIFIED)
     return is_from_cashier and may_be_person and not view.checkout.merchant_name

@@ -22,9 +22,9 @@ from interbank.names import (
     split_account,
 )
 from interbank.v1 import operator_pb2
-from nodes.core.closed_loop.short_references import parse_short_reference, short_reference
 from nodes.core.kinds import BALANCE_CHANGES
 from nodes.core.models import Kind, Outcome
+from nodes.core.short_references import parse_short_reference, short_reference
 from nodes.http_server.statements import RowPages, download_csv
 from nodes.presentation.explain import WITHOUT_PAYER, describe_request_state
 from nodes.presentation.settlement import accounts_as_paid

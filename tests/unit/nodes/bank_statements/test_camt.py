@@ -8,7 +8,7 @@ import pytest
 from interbank.v1.bank_statement_pb2 import BankStatement, BankStatementEntry
 from nodes.bank_statements.transfers import fingerprint
 from nodes.bank_statements.upload import read_upload
-from nodes.core.closed_loop.top_up import find_references, reference_of
+from nodes.core.funding.top_up import find_references, reference_of
 from tests.support import camt
 from tests.support.camt import REPORT, balance, detail, document, entry, file_of, money, statement, tag
 

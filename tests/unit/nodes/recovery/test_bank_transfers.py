@@ -13,7 +13,7 @@ from nodes.core.closed_loop.real_account import Correction
 from nodes.core.closed_loop.statement_parts import Part, Statement
 from nodes.core.closed_loop.statements import Recorded, plan_import
 from nodes.core.models import Kind
-from nodes.gateway.services.bulk_funding.attempts import Series, load_outcomes
+from nodes.gateway.services.payments.attempts import Series, load_outcomes
 from nodes.storage.gateway_tables import save_bank_transfers
 from orchestrator.backup.report import describe_plan
 from tests.support.every_kind import order

@@ -3,7 +3,7 @@
 import pytest
 
 from interbank.lists.rows import ListError
-from nodes.core.closed_loop.batches import normalize_row_id
+from nodes.core.funding.batches import normalize_row_id
 from nodes.core.models import Kind
 from nodes.spreadsheets.funding_file import read_funding_file
 from nodes.spreadsheets.leavers_file import read_leavers

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from interbank.names import format_transaction_id
 from interbank.v1 import member_bank_pb2 as pb
 from nodes.common.clock import clock
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.history.step_back import take_settings_back
+from nodes.core.short_references import short_reference
 from nodes.core.users.registry import Bank, RegistryChange
 from nodes.core.users.webhooks import Truncation
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound

@@ -14,13 +14,13 @@ from nodes.bank_statements.transfers import fingerprint, group_transfers
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.bank_transfers import Disposition, State, StatementEntry, derive_text_keyed_records
 from nodes.core.closed_loop.statement_refusals import RefusalCode
-from nodes.core.closed_loop.top_up import find_references, reference_of
+from nodes.core.funding.top_up import find_references, reference_of
 from nodes.core.models import Reason, VoteKind
 from nodes.core.users.webhooks import Truncation
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bank_statements.import_action import IMPORT_STATEMENT
 from nodes.gateway.services.bank_statements.service import BankStatementService
-from nodes.gateway.services.bulk_funding.attempts import Series
+from nodes.gateway.services.payments.attempts import Series
 from nodes.gateway.services.proposals.action import Approval, WarningDetail, current_approval
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import Unavailable

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.core.users.registry import Bank
 from nodes.rpc.errors import InvalidArgument
 from tests.support.gateway.administered import BANKS

@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from interbank.file_registration import file_payment_id
-from nodes.core.closed_loop.batches import Row, account_of
+from nodes.core.funding.batches import Row, account_of
 from nodes.core.models import BY_OPERATOR, Kind, Reason
-from nodes.gateway.services.bulk_funding.attempts import load_outcomes
 from nodes.gateway.services.bulk_funding.codec import parse_row
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payments.attempts import load_outcomes
 from nodes.rpc.errors import DataLoss, InvalidArgument, Unavailable
 from tests.support.gateway.engine import settle
 from tests.support.gateway.funding import start_with_banks

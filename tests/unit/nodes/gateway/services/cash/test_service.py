@@ -9,7 +9,7 @@ import pytest
 from interbank.v1 import payment_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.common.tasks import cancel_all
-from nodes.core.closed_loop.write_offs import is_write_off
+from nodes.core.funding.write_offs import is_write_off
 from nodes.core.history.step_back import take_user_back
 from nodes.core.models import Kind, Transaction
 from nodes.core.roles import Role

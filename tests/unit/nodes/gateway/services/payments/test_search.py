@@ -4,9 +4,9 @@ import pytest
 
 from interbank.names import format_transaction_id
 from interbank.v1 import operator_pb2 as pb
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import Kind, Outcome, Reason, Transaction
 from nodes.core.settlement import Window
+from nodes.core.short_references import short_reference
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.operations.service import OperatorService
 from nodes.rpc.context import set_caller

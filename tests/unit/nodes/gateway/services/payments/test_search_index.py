@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from interbank.enums import EVENT_TYPES
 from interbank.names import format_transaction_id
 from interbank.v1 import checkout_pb2, feed_pb2, operator_pb2, payment_pb2
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.kinds import LISTED, REFUNDABLE
 from nodes.core.mandates import format_mandate_id
 from nodes.core.models import BY_OPERATOR, Kind, Outcome
+from nodes.core.short_references import short_reference
 from nodes.gateway.services.checkout import service as checkout
 from nodes.gateway.services.events import service as feed
 from nodes.gateway.services.payments import history, sale_search

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from interbank.v1 import payout_pb2 as pb
 from interbank.v1.bank_statement_pb2 import BANK_TRANSFER_STATE_POSSIBLE_RECALL
 from nodes.core.closed_loop.reconciliation import Line
-from nodes.core.closed_loop.top_up import reference_of
+from nodes.core.funding.top_up import reference_of
 from nodes.core.models import Kind
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder

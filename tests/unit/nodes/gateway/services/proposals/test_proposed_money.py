@@ -11,12 +11,12 @@ from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from nodes.bank_statements.transfers import request_import
 from nodes.common.clock import clock
-from nodes.core.closed_loop.batches import Row, payout_row_id
+from nodes.core.funding.batches import Row, payout_row_id
 from nodes.core.models import Kind, Reason, VoteKind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bank_statements.service import BankStatementService
-from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.bulk_funding.funder import Funder
+from nodes.gateway.services.payments.attempts import Series
 from nodes.gateway.services.proposals import store as proposal_store
 from nodes.presentation import cautions
 from nodes.rpc.context import set_caller

@@ -14,9 +14,9 @@ from interbank.v1 import access_pb2, admin_pb2
 from interbank.v1 import proposal_pb2 as pb
 from interbank.v1.operator_pb2 import GetStatusResponse
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_FREEZE, TRANSACTION_KIND_WITHDRAWAL
-from nodes.core.closed_loop.short_references import short_reference
 from nodes.core.models import Reason, VoteKind
 from nodes.core.roles import Role
+from nodes.core.short_references import short_reference
 from nodes.core.totals import Flow
 from nodes.gateway.services.accounts.service import AccountService
 from nodes.gateway.services.proposals.action import collect_rows

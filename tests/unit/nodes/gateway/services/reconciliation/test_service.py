@@ -27,7 +27,7 @@ from nodes.core.closed_loop.payouts import (
 )
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
-from nodes.core.closed_loop.write_offs import first_write_off_id
+from nodes.core.funding.write_offs import first_write_off_id
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Consent, Kind, Transaction
 from nodes.core.settlement import Debt
 from nodes.core.users.registry import Bank, RegistryChange
@@ -36,9 +36,9 @@ from nodes.gateway.batch import close_window, store_window
 from nodes.gateway.services.bank_statements.erasure import erase_debit_texts
 from nodes.gateway.services.bank_statements.payouts import match_recorded_entries
 from nodes.gateway.services.bank_statements.service import BankStatementService
-from nodes.gateway.services.bulk_funding.attempts import Series
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.cash.service import CashService
+from nodes.gateway.services.payments.attempts import Series
 from nodes.gateway.services.payouts.erasure import adopt_claims
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.reconciliation.monitor import BooksMonitor

@@ -12,7 +12,6 @@ from interbank.v1 import proposal_pb2 as pb
 from nodes.bank.batch import open_accounts
 from nodes.common.clock import clock
 from nodes.common.tasks import cancel_all
-from nodes.core.closed_loop.batches import Row
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
 from nodes.core.closed_loop.payout_retention import RETENTION_US
 from nodes.core.closed_loop.payouts import (
@@ -26,6 +25,7 @@ from nodes.core.closed_loop.payouts import (
     payout_id_of,
     state_of,
 )
+from nodes.core.funding.batches import Row
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind, Reason, Vote, VoteKind
 from nodes.core.users.registry import RegistryChange, lock

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.core.closed_loop.sepa import NOT_PROVIDED, sepa_name
+from nodes.core.funding.sepa import NOT_PROVIDED, sepa_name
 
 
 @pytest.mark.parametrize(

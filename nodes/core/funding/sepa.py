@@ -5,7 +5,7 @@ import unicodedata
 
 from anyascii import anyascii
 
-from nodes.core.closed_loop.top_up import HOLDER_MAX
+from nodes.core.funding.top_up import HOLDER_MAX
 
 PAIN_VERSIONS = "09", "03"
 """The versions of pain.001 in which a payout file can be written. The first is the default."""

@@ -1,7 +1,7 @@
 """The rules for a batch of deposits or withdrawals, which decide what a run still has to order.
 
 The operator gives each *batch* a key. A payment ID depends neither on a row's position nor on its content (see
-`nodes.gateway.services.bulk_funding.attempts`), so the gateway's records alone show what the batch has done,
+`nodes.gateway.services.payments.attempts`), so the gateway's records alone show what the batch has done,
 however its file has been edited.
 
 A row with a *row ID* belongs to no batch, so it is committed once, whichever batches contain it. Any other row is

@@ -1,6 +1,6 @@
 """The reference on a receipt never changes, and can be typed in any usual way."""
 
-from nodes.core.closed_loop.short_references import parse_short_reference, short_reference
+from nodes.core.short_references import parse_short_reference, short_reference
 
 
 def test_a_transaction_has_the_reference_that_release_2_0_showed():

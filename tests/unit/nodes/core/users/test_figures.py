@@ -2,9 +2,9 @@
 
 import pytest
 
-from nodes.core.closed_loop.figures import Roster
 from nodes.core.models import Kind
 from nodes.core.roles import Role
+from nodes.core.users.figures import Roster
 from nodes.core.users.registry import Merchant, User
 
 STALL, CASHIER = Merchant("Cafe"), Merchant("Desk", is_cashier=True)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodes.core.closed_loop.batches import Batch, Progress, Row
+from nodes.core.funding.batches import Batch, Progress, Row
 from nodes.core.models import Decision, Kind, Outcome, Reason, Transaction
 
 ALL = 0

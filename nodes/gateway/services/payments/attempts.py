@@ -18,7 +18,7 @@ from operator import attrgetter
 
 from interbank.file_registration import file_payment_id
 from nodes.core.closed_loop.payouts import first_payment_id
-from nodes.core.closed_loop.write_offs import first_write_off_id
+from nodes.core.funding.write_offs import first_write_off_id
 from nodes.core.kinds import FUNDING
 from nodes.core.models import BY_OPERATOR, PAYMENT_ID_BYTES, Decision, Kind
 from nodes.core.validation import format_payment_id, parse_payment_id
