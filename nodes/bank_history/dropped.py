@@ -13,7 +13,7 @@ from interbank.csv_writer import Amount, CsvWriter, Row
 from interbank.names import format_transaction_id
 from interbank.sanitize import escape_unprintable
 from nodes.common.platform import fsync, fsync_directory
-from nodes.core.closed_loop.payouts import payout_id_of
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.kinds import GATEWAY_ONLY, TRANSFERS
 from nodes.core.ledger import Entry, counterparty_bank
 from nodes.core.models import THE_BANK, UNKNOWN_USER, Decision, IdempotencyKey, Kind, Outcome, Transaction

@@ -1,4 +1,8 @@
-"""The rules of the payment protocol: two-phase commit with presumed abort, implemented without any I/O.
+"""The rules of the whole switch, implemented without any I/O.
+
+The modules at the top level contain the payment protocol, which is two-phase commit with presumed abort, and the
+kinds of transaction that it carries. The packages contain the other rules: `users`, `funding`, `own_ledger`,
+`replication`, `history` and `closed_loop`. The protocol imports none of them.
 
 A payment changes accounts at up to two banks, and must take effect at both or at neither. In phase one, the
 gateway (the *coordinator*) sends a *prepare* to each bank (a *participant*). The bank checks the payment, sets the
@@ -27,8 +31,7 @@ The glossary in docs/reference/glossary.md defines the terms. The main modules a
     heuristic         an operator's manual decision on an attempt that is stuck in doubt
     settlement        settlement windows, and net positions between banks
     listed_accounts   the banks at which a user name is valid
-
-The packages below contain the other pure rules: `users`, `closed_loop`, `own_ledger`, `replication` and `history`.
+    short_references  the six digits on a receipt
 
 Nothing in this package reads a clock, generates random numbers, or opens a socket or a file. The coordinator and
 the participant both process events in *batches*. The code that drives them (`nodes.gateway.batch` and

@@ -17,6 +17,7 @@ posted at only one of its banks.
 
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from datetime import date, timedelta
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -291,3 +292,17 @@ def sum_paid_in(positions: Positions) -> dict[str, int]:
         for currency, clearing in currencies.items():
             paid_in[currency] = paid_in.get(currency, 0) + clearing.paid_in
     return paid_in
+
+
+def find_last_day(opened: date, closed: date, *, is_scheduled: bool) -> date:
+    """Return the last day of a settlement window, given the local days on which it was opened and closed.
+
+    The schedule closes a window only after its month or its day has ended, and later if the cluster was down. If
+    the cluster has since moved to a time zone further west, a month opens and closes one day early.
+    """
+    if not is_scheduled or opened >= closed:
+        return closed
+    day, month = timedelta(days=1), closed.replace(day=1)
+    if (closed + day).day == 1 and month - day <= opened < closed - day:
+        return closed
+    return (month if opened < month else closed) - day

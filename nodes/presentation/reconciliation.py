@@ -9,8 +9,9 @@ from interbank.csv_writer import Amount, Row
 from interbank.money import format_money
 from interbank.v1 import reconciliation_pb2 as pb
 from interbank.v1.settlement_pb2 import Window
-from nodes.core.closed_loop.reconciliation import find_last_day, is_statement_overdue
+from nodes.core.closed_loop.reconciliation import is_statement_overdue
 from nodes.core.models import BY_GATEWAY
+from nodes.core.settlement import find_last_day
 
 Section = Literal["owed", "held", "explained"]
 

@@ -25,15 +25,15 @@ from nodes.core.closed_loop.payouts import (
     PayoutResolution,
     PayoutRun,
     PayoutState,
-    payout_id_of,
     state_of,
     with_download,
 )
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.validation import parse_payment_id
 from nodes.gateway.services.payments.attempts import Series, load_series
-from nodes.gateway.services.payouts.freezes import find_status_change
+from nodes.gateway.services.payments.committed import find_status_change
 from nodes.storage.copy import pages
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
 from nodes.storage.gateway_tables import save_payouts

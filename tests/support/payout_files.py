@@ -5,7 +5,8 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.payouts import Payout, PayoutRun, first_payment_id, new_payout_id
+from nodes.core.closed_loop.payouts import Payout, PayoutRun
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 
 IBAN = "NL91ABNA0417164300"
 SEALED_AT_US = 1_800_000_000_123_456

@@ -15,16 +15,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.core.models import Kind, Record
+from nodes.core.funding.payout_ids import PAYOUT_ID_BYTES
+from nodes.core.models import Record
 
-PAYOUT_ID_BYTES = 12
-_MARKERS = {
-    Kind.WITHDRAWAL: b"\x9a\x70",
-    Kind.DEPOSIT: b"\x9a\x71",
-    Kind.FREEZE: b"\x9a\x72",
-    Kind.UNFREEZE: b"\x9a\x73",
-}
-"""The bytes after the payout's ID in a payment ID. A deposit puts it back, and a freeze marks a doubt."""
 _END_TO_END_PREFIX = "PAYOUT"
 _END_TO_END_ID = re.compile(rf"{_END_TO_END_PREFIX}([0-9A-F]{{{2 * PAYOUT_ID_BYTES}}})")
 _MESSAGE_PREFIX = "RUN"
@@ -267,30 +260,6 @@ def state_of(payout: Payout) -> PayoutState:
         (not payout.run_id, PayoutState.OWED),
     )
     return next((state for applies, state in cases if applies and state), PayoutState.OPEN)
-
-
-def new_payout_id(entropy: bytes) -> str:
-    """Return 24 hexadecimal digits that begin a version 8 UUID, from at least `PAYOUT_ID_BYTES` random bytes."""
-    prefix = bytearray(entropy[:PAYOUT_ID_BYTES])
-    prefix[6], prefix[8] = prefix[6] & 0x0F | 0x80, prefix[8] & 0x3F | 0x80
-    return prefix.hex()
-
-
-def first_payment_id(payout_id: str, kind: Kind = Kind.WITHDRAWAL) -> bytes:
-    """Return the ID of the first attempt at a payout's withdrawal, or at the deposit that puts it back."""
-    return bytes.fromhex(payout_id) + _MARKERS[kind] + bytes(2)
-
-
-def payout_id_of(payment_id: bytes, kind: Kind = Kind.WITHDRAWAL) -> str:
-    """Return the payout whose withdrawal, or whose deposit, has this payment ID, or else an empty string."""
-    prefix = payment_id[:PAYOUT_ID_BYTES]
-    is_marked = payment_id[PAYOUT_ID_BYTES:-2] == _MARKERS[kind] and new_payout_id(prefix) == prefix.hex()
-    return prefix.hex() if is_marked else ""
-
-
-def is_reserved_for_payouts(payment_id: bytes) -> bool:
-    """Return whether only a payout may use this payment ID."""
-    return any(payout_id_of(payment_id, kind) for kind in _MARKERS)
 
 
 def end_to_end_id(payout_id: str) -> str:

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer
 from nodes.core.closed_loop.payout_resolutions import with_resolution
-from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, new_payout_id, state_of
+from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, state_of
+from nodes.core.funding.payout_ids import new_payout_id
 
 
 def take_back_row_id(reversal_id: str) -> str:

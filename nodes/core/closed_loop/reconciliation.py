@@ -37,7 +37,7 @@ be after its cash was paid into the real account, so they cannot tell where the 
 """
 
 from collections.abc import Mapping
-from datetime import date, timedelta
+from datetime import date
 from enum import IntEnum, IntFlag, auto
 from typing import NamedTuple
 
@@ -221,20 +221,6 @@ class Reconciliation:
         owed_minor, held_minor = (sum(self.lines[line] for line in section) for section in (OWED, HELD))
         explained_minor = sum(amount for line, amount in self.lines.items() if line not in (*OWED, *HELD))
         return Sections(owed_minor, held_minor, explained_minor)
-
-
-def find_last_day(opened: date, closed: date, *, is_scheduled: bool) -> date:
-    """Return the last day of a settlement window, given the local days on which it was opened and closed.
-
-    The schedule closes a window only after its month or its day has ended, and later if the cluster was down. If
-    the cluster has since moved to a time zone further west, a month opens and closes one day early.
-    """
-    if not is_scheduled or opened >= closed:
-        return closed
-    day, month = timedelta(days=1), closed.replace(day=1)
-    if (closed + day).day == 1 and month - day <= opened < closed - day:
-        return closed
-    return (month if opened < month else closed) - day
 
 
 def is_statement_overdue(known_through: date, today: date) -> bool:

@@ -3,11 +3,13 @@
 import time
 
 from nodes.core.closed_loop.payout_resolutions import needs_freeze
-from nodes.core.closed_loop.payouts import PayoutState, payout_id_of
+from nodes.core.closed_loop.payouts import PayoutState
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.history.step_back import Repair
 from nodes.core.models import Decision, Kind, Outcome, Reason
 from nodes.gateway.services.payments.attempts import Series, load_series
-from nodes.gateway.services.payouts.freezes import find_status_change, status_change
+from nodes.gateway.services.payments.committed import find_status_change
+from nodes.gateway.services.payouts.freezes import status_change
 from nodes.recovery.payouts import list_doubts, take_payouts_back
 from nodes.recovery.point_in_time.history import Histories
 from nodes.recovery.point_in_time.withdrawals import record_again

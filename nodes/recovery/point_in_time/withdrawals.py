@@ -10,7 +10,7 @@ from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.history.step_back import Repair
 from nodes.core.kinds import CUSTOMER_TRANSFERS, FOLLOW_ONS, GATEWAY_ONLY, MANDATE_ENDINGS, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, new_gateway_id
-from nodes.gateway.services.payouts.freezes import find_status_change
+from nodes.gateway.services.payments.committed import find_status_change
 from nodes.recovery.point_in_time.effects import StepBack
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore

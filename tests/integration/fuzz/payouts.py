@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from nodes.common.clock import clock
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State
-from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, new_payout_id
+from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun
 from nodes.core.closed_loop.real_account import AccountCheck, Correction
+from nodes.core.funding.payout_ids import new_payout_id
 from nodes.gateway.services.payouts.pain import digest_file, write_file
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import ACCOUNT_CHECK, save_bank_transfers, save_payouts, save_rows

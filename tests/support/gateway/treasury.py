@@ -20,11 +20,10 @@ from nodes.core.closed_loop.payouts import (
     PayoutResolution,
     PayoutRun,
     end_to_end_id,
-    first_payment_id,
     message_id_of,
-    new_payout_id,
     state_of,
 )
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 from nodes.core.models import Kind
 from nodes.core.users.webhooks import Truncation
 from nodes.gateway.services.bulk_funding.funder import Funder

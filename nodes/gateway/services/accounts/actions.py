@@ -24,7 +24,7 @@ from nodes.gateway.services.accounts.reversals import (
     read_refundable,
 )
 from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
-from nodes.gateway.services.cash.floats import find_committed
+from nodes.gateway.services.payments.committed import find_committed
 from nodes.gateway.services.payments.operator_orders import judge_order, name_account, parse_change
 from nodes.gateway.services.payout_evidence.stops import check_cash_payout
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn

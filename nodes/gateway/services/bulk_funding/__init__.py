@@ -1,5 +1,5 @@
 """Batches of deposits or withdrawals.
 
-`attempts` finds what has become of each row, `preview` applies the rules in `nodes.core.funding.batches` to
-the result, and `funder` orders the rows that remain.
+`preview` applies the rules in `nodes.core.funding.batches` to what has become of each row, and `funder` orders the
+rows that remain.
 """

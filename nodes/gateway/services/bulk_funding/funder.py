@@ -26,13 +26,8 @@ from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.bulk_funding.codec import parse_row
 from nodes.gateway.services.bulk_funding.preview import match_batch, refuse_contradictions, refuse_lost_row_ids
-from nodes.gateway.services.payments.attempts import (
-    Series,
-    load_series,
-    prefix_of,
-    read_series,
-    scan_committed,
-)
+from nodes.gateway.services.payments.attempts import Series, load_series, prefix_of, read_series
+from nodes.gateway.services.payments.committed import scan_committed
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.proposals.action import current_approval
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, RpcError, Unavailable

@@ -12,7 +12,8 @@ from nodes.core.models import Decision, Kind
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payments.attempts import Series, has_row_id, read_series, scan_committed
+from nodes.gateway.services.payments.attempts import Series, has_row_id, read_series
+from nodes.gateway.services.payments.committed import scan_committed
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, Unavailable, idempotency_conflict
 from nodes.storage.copy import pages
 

@@ -22,9 +22,10 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.services.bulk_funding.codec import parse_row
-from nodes.gateway.services.cash.floats import find_committed, find_provision, float_bank, load_float_minor
+from nodes.gateway.services.cash.floats import find_provision, float_bank, load_float_minor
 from nodes.gateway.services.payments.attempts import prefix_of
 from nodes.gateway.services.payments.codec import payment_id_from_request
+from nodes.gateway.services.payments.committed import find_committed
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable, invalid_fields
 from nodes.storage.search import terms
 

@@ -1,14 +1,10 @@
 """The size of a cashier's float. The cash in her drawer is that size minus her balance."""
 
-from collections.abc import AsyncIterator, Container
-
 from nodes.core.models import Decision, Kind
 from nodes.core.users.registry import User
+from nodes.gateway.services.payments.committed import find_committed
 from nodes.storage.interface import GatewayStore
 from nodes.storage.search import terms
-from nodes.storage.search.reader import search
-
-_STEP_DECISIONS = 100
 
 
 async def load_float_minor(store: GatewayStore, cashier: User, bank: str, until: int) -> int:
@@ -44,14 +40,3 @@ async def find_provision(store: GatewayStore, name: str, bank: str, until: int) 
 def float_bank(cashier: User) -> str:
     """Return the bank of the account to which `Merchant.float_minor` applies, or an empty string."""
     return cashier.accounts[0].bank if cashier.accounts else ""
-
-
-async def find_committed(
-    store: GatewayStore, clause: terms.Clause, kinds: Container[Kind], sequences: range
-) -> AsyncIterator[Decision]:
-    """Yield the committed decisions of some kinds that ``clause`` may select, in the order of ``sequences``."""
-    query = terms.Query((clause,), terms.categories_where(lambda it: it.is_committed and it.kind in kinds))
-    while sequences:
-        found, sequences = await search(store, query, sequences, _STEP_DECISIONS)
-        for decision in found:
-            yield decision

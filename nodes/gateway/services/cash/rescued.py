@@ -10,9 +10,9 @@ from functools import partial
 from interbank.names import format_transaction_id, parse_transaction_id
 from interbank.sanitize import quote
 from interbank.v1 import cash_pb2 as pb
-from nodes.core.closed_loop.payouts import is_reserved_for_payouts
 from nodes.core.coordinator import PendingAttempt
 from nodes.core.funding.batches import account_of
+from nodes.core.funding.payout_ids import is_reserved_for_payouts
 from nodes.core.models import LOST_MEMO, Decision, IdempotencyKey
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine

@@ -21,7 +21,7 @@ from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.cash.floats import find_committed
+from nodes.gateway.services.payments.committed import find_committed
 from nodes.gateway.services.payments.lookup import find_earlier
 from nodes.gateway.services.payments.submitter import Submitter
 from nodes.gateway.services.recall_cases.cases import (

@@ -12,12 +12,12 @@ share their first 12 bytes, and end with the attempt's number. There are four ki
 Earlier releases have used the same IDs, so the derivation must never change.
 """
 
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import Collection, Iterable
 from functools import partial
 from operator import attrgetter
 
 from interbank.file_registration import file_payment_id
-from nodes.core.closed_loop.payouts import first_payment_id
+from nodes.core.funding.payout_ids import first_payment_id
 from nodes.core.funding.write_offs import first_write_off_id
 from nodes.core.kinds import FUNDING
 from nodes.core.models import BY_OPERATOR, PAYMENT_ID_BYTES, Decision, Kind
@@ -25,14 +25,11 @@ from nodes.core.validation import format_payment_id, parse_payment_id
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.storage.interface import GatewayStore
-from nodes.storage.search import terms
-from nodes.storage.search.reader import Found, search
 
 _PREFIX_BYTES = 12
 _ROW_ID_FIRST_NUMBER = 0x1D1D0000
 """The number of the first attempt at a row ID, which makes the payment IDs of such rows recognizable."""
 _SERIES_PER_READ = 250
-_DECISIONS_PER_READ = 500
 
 
 class Series:
@@ -133,25 +130,3 @@ async def load_outcomes(store: GatewayStore, row_ids: Iterable[str]) -> dict[str
     series = {row_id: Series.of_row_id(row_id) for row_id in row_ids}
     await load_series(store, series.values())
     return {row_id: outcome for row_id, one in series.items() if (outcome := one.outcome())}
-
-
-async def scan_committed(engine: PaymentEngine, kind: Kind, after: int = 0) -> AsyncIterator[Decision]:
-    """Yield the committed transactions of one kind whose sequence numbers exceed ``after``, newest first.
-
-    The search index skips all other decisions.
-    """
-    query = terms.Query(
-        (terms.by_bank(""),),
-        terms.categories_where(lambda category: category.kind is kind and category.is_committed),
-    )
-
-    async def read(sequences: range, state: ReadState) -> Found:
-        newest = min(sequences.start, state.last_sequence)
-        return await search(state.store, query, range(newest, after, -1), _DECISIONS_PER_READ)
-
-    rest = range(2**63 - 1, after, -1)
-    while rest:
-        found, rest = await engine.read(partial(read, rest))
-        for decision in found:
-            if decision.is_committed and decision.transaction.kind is kind:
-                yield decision

@@ -5,7 +5,7 @@ from interbank.names import split_account
 from interbank.v1 import account_pb2, cash_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED
 from interbank.v1.proposal_pb2 import PROPOSAL_STATE_REFUSED
-from nodes.core.closed_loop.payouts import is_reserved_for_payouts
+from nodes.core.funding.payout_ids import is_reserved_for_payouts
 from nodes.core.kinds import FROM_BANK, FUNDING, STATUS_CHANGES
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Transaction
 from nodes.core.validation import ValidationError, validate_follow_on

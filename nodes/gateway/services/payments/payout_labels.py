@@ -11,8 +11,8 @@ from uuid import UUID
 from interbank.file_registration import file_payment_id
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1 import settlement_pb2
-from nodes.core.closed_loop.payouts import payout_id_of
 from nodes.core.funding.batches import payout_row_id
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Kind
 from nodes.gateway.batch import GatewayState

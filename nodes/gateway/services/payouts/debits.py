@@ -19,8 +19,9 @@ from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
 from nodes.core.closed_loop import payout_evidence as rules
 from nodes.core.closed_loop.bank_transfers import BankTransfer, State
 from nodes.core.closed_loop.payout_resolutions import find_obstacle, is_paid, resolution_as_paid
-from nodes.core.closed_loop.payouts import UNSETTLED, Payout, PayoutState, new_payout_id, state_of
+from nodes.core.closed_loop.payouts import UNSETTLED, Payout, PayoutState, state_of
 from nodes.core.closed_loop.real_account import add_days
+from nodes.core.funding.payout_ids import new_payout_id
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_actor, parse_reason

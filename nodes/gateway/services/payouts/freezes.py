@@ -8,18 +8,17 @@ from collections.abc import Sequence
 from functools import partial
 
 from nodes.core.closed_loop.bank_transfers import BankTransfer, is_worth_repeating
-from nodes.core.closed_loop.payouts import Payout, payout_id_of
-from nodes.core.kinds import STATUS_CHANGES
+from nodes.core.closed_loop.payouts import Payout
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, Transaction
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.bank_statements.outcomes import Item
 from nodes.gateway.services.payments.attempts import Series, load_series
+from nodes.gateway.services.payments.committed import find_status_change
 from nodes.storage.copy import pages
-from nodes.storage.interface import GatewayStore
 
 _PAGE = 100
-_HISTORY_PAGE = 200
 _MEMOS = {Kind.FREEZE: "A payout is in doubt", Kind.UNFREEZE: "A payout is no longer in doubt"}
 
 
@@ -27,18 +26,6 @@ def status_change(payout: Payout, kind: Kind, payment_id: bytes, currency: str, 
     """Return the transaction that freezes or unfreezes an account because of a payout."""
     terms = payout.user, payout.bank, THE_BANK, payout.bank, 0, currency, _MEMOS[kind], kind
     return Transaction(payment_id, *terms, other_initiator=BY_OPERATOR, actor=actor)
-
-
-async def find_status_change(
-    store: GatewayStore, user: str, bank: str, before: int, after: int = 0
-) -> Transaction | None:
-    """Return an account's last committed freeze, unfreeze or closure between two sequence numbers, or None."""
-    while before > after and (page := await store.history(user, before, _HISTORY_PAGE)):
-        for transaction in (it.transaction for it in page if it.is_committed and it.sequence > after):
-            if transaction.kind in STATUS_CHANGES and transaction.payer_bank == bank:
-                return transaction
-        before = page[-1].sequence
-    return None
 
 
 async def list_status_changes(

@@ -14,7 +14,6 @@ from nodes.common.clock import clock
 from nodes.core.closed_loop import payout_plans as rules
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payouts import (
-    PAYOUT_ID_BYTES,
     DestinationSource,
     LeftOut,
     Note,
@@ -23,9 +22,9 @@ from nodes.core.closed_loop.payouts import (
     PayoutRun,
     PayoutState,
     message_id_of,
-    new_payout_id,
 )
 from nodes.core.closed_loop.real_account import add_days
+from nodes.core.funding.payout_ids import PAYOUT_ID_BYTES, new_payout_id
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine

@@ -13,16 +13,9 @@ from msgspec.structs import replace
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.payout_plans import Payee, find_obstacle, is_expired, void_earlier_plans
-from nodes.core.closed_loop.payouts import (
-    LeftOut,
-    Payout,
-    PayoutDestination,
-    PayoutRun,
-    PayoutState,
-    payout_id_of,
-    state_of,
-)
+from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutDestination, PayoutRun, PayoutState, state_of
 from nodes.core.funding.batches import account_of, is_final_decline
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState, ReadState

@@ -9,12 +9,13 @@ from functools import partial
 from weakref import WeakKeyDictionary
 
 from interbank.v1.settlement_pb2 import ListWindowAccountsRequest
-from nodes.core.closed_loop.payouts import PayoutState, payout_id_of, state_of
+from nodes.core.closed_loop.payouts import PayoutState, state_of
 from nodes.core.funding.batches import account_of
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.models import Kind, Transaction
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payments.attempts import scan_committed
+from nodes.gateway.services.payments.committed import scan_committed
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.settlement.accounts import list_window_accounts
 from nodes.rpc.errors import FailedPrecondition

@@ -23,7 +23,7 @@ from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
 from nodes.core.models import BY_GATEWAY, Decision
-from nodes.core.settlement import Debt, Window
+from nodes.core.settlement import Debt, Window, find_last_day
 from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -121,7 +121,7 @@ async def find_cut(bank: str, number: int, state: GatewayState) -> Cut:
         first = await state.store.read_decisions(0, 1)
         opened_at_us = window.opened_at_us or (first[0].decided_at_us if first else window.closed_at_us)
         days = local_day(opened_at_us, zone), local_day(window.closed_at_us, zone)
-        last_day = rules.find_last_day(*days, is_scheduled=window.closed_by == BY_GATEWAY)
+        last_day = find_last_day(*days, is_scheduled=window.closed_by == BY_GATEWAY)
         entry = await state.store.books.find_closing_entry(number)
     earlier = [closed for closed in state.windows.closed.values() if closed.number < window.number]
     debts = list_debts(bank, [*earlier, window], zone)

@@ -4,10 +4,9 @@ from datetime import date, timedelta, tzinfo
 
 from interbank.v1 import settlement_pb2
 from nodes.common.clock import clock
-from nodes.core.closed_loop.reconciliation import find_last_day
 from nodes.core.closed_loop.signatures import Signature, find_overdue
 from nodes.core.models import BY_GATEWAY
-from nodes.core.settlement import Window
+from nodes.core.settlement import Window, find_last_day
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.services.reconciliation.books import local_day
 from nodes.presentation.reconciliation import month_of

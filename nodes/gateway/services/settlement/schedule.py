@@ -15,9 +15,9 @@ from functools import partial
 from typing import Literal
 
 from nodes.common.clock import clock
-from nodes.core.closed_loop.reconciliation import find_last_day
 from nodes.core.models import BY_GATEWAY
 from nodes.core.process_names import GATEWAY
+from nodes.core.settlement import find_last_day
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog

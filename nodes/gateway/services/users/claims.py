@@ -10,7 +10,8 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutState, new_payout_id, state_of
+from nodes.core.closed_loop.payouts import LeftOut, Payout, PayoutState, state_of
+from nodes.core.funding.payout_ids import new_payout_id
 from nodes.core.models import Decision
 from nodes.core.users.registry import Fingerprint, Task, User
 from nodes.core.validation import format_payment_id

@@ -7,7 +7,8 @@ import pytest
 
 from interbank.csv_writer import CsvWriter
 from interbank.names import parse_transaction_id
-from nodes.core.closed_loop.payouts import LeftOut, PayoutResolution, end_to_end_id, first_payment_id
+from nodes.core.closed_loop.payouts import LeftOut, PayoutResolution, end_to_end_id
+from nodes.core.funding.payout_ids import first_payment_id
 from nodes.gateway.services.payouts.codec import payout_to_proto
 from nodes.presentation.payout_spreadsheet import COLUMNS, to_rows
 from tests.support.payout_files import IBAN, withdrawn

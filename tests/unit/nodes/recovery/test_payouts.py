@@ -16,16 +16,14 @@ from nodes.core.closed_loop.payouts import (
     PayoutResolution,
     PayoutRun,
     PayoutState,
-    first_payment_id,
-    new_payout_id,
-    payout_id_of,
     state_of,
 )
 from nodes.core.closed_loop.recalls import take_back
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id, payout_id_of
 from nodes.core.history.step_back import Repair
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind
-from nodes.gateway.services.payouts.freezes import find_status_change
+from nodes.gateway.services.payments.committed import find_status_change
 from nodes.storage.gateway_tables import save_payouts
 from orchestrator.backup.report import describe_plan
 from tests.support.every_kind import new_id, opening, order

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodes.core.closed_loop import payout_plans as rules
 from nodes.core.closed_loop import payouts as records
 from nodes.core.closed_loop.payouts import DestinationSource, LeftOut, Note, Payout, PayoutDestination, PayoutRun
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id, payout_id_of
 from nodes.core.models import Kind
 from nodes.core.roles import Role
 from nodes.core.users.registry import Merchant, User
@@ -114,9 +115,9 @@ def test_activating_a_login_is_not_a_change_but_resetting_it_is():
 
 
 def test_a_payout_is_found_from_its_payment_ids_and_from_a_wrapped_reference():
-    payout_id = records.new_payout_id(uuid4().bytes)
-    withdrawal, deposit = (records.first_payment_id(payout_id, kind) for kind in (Kind.WITHDRAWAL, Kind.DEPOSIT))
-    assert (records.payout_id_of(withdrawal), records.payout_id_of(deposit)) == (payout_id, "")
-    assert not records.payout_id_of(uuid4().bytes[:12] + withdrawal[12:])
+    payout_id = new_payout_id(uuid4().bytes)
+    withdrawal, deposit = (first_payment_id(payout_id, kind) for kind in (Kind.WITHDRAWAL, Kind.DEPOSIT))
+    assert (payout_id_of(withdrawal), payout_id_of(deposit)) == (payout_id, "")
+    assert not payout_id_of(uuid4().bytes[:12] + withdrawal[12:])
     reference = records.end_to_end_id(payout_id)
     assert records.find_payout_id(f"Return of {reference[:20]} {reference[20:].lower()}, AC04") == payout_id

@@ -7,6 +7,7 @@ import pytest
 from interbank.v1 import reconciliation_pb2 as pb
 from nodes.core.closed_loop import reconciliation as rules
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Line, Reconciliation
+from nodes.core.settlement import find_last_day
 
 
 def is_explained(signs, gain_minor):
@@ -55,7 +56,7 @@ def test_a_balance_without_a_record_is_not_explained():
 )
 def test_a_scheduled_window_ends_with_its_month_or_its_day(opened, closed, is_scheduled, last):
     days = map(date.fromisoformat, (opened, closed))
-    assert rules.find_last_day(*days, is_scheduled=is_scheduled).isoformat() == last
+    assert find_last_day(*days, is_scheduled=is_scheduled).isoformat() == last
 
 
 @pytest.mark.parametrize(("today", "is_overdue"), [(8, False), (9, True)])

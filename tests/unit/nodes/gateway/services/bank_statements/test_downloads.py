@@ -7,8 +7,9 @@ import pytest
 from interbank.v1 import bank_statement_pb2 as pb
 from nodes.bank_statements.upload import read_upload
 from nodes.core.closed_loop.bank_transfers import State
-from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, end_to_end_id, new_payout_id, state_of
+from nodes.core.closed_loop.payouts import Payout, PayoutRun, PayoutState, end_to_end_id, state_of
 from nodes.core.closed_loop.statement_refusals import RefusalCode
+from nodes.core.funding.payout_ids import new_payout_id
 from nodes.core.funding.top_up import reference_of
 from nodes.gateway.services.proposals.action import WarningDetail
 from nodes.storage.gateway_tables import save_payouts

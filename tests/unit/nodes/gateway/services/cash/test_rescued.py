@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from interbank.v1 import proposal_pb2
-from nodes.core.closed_loop.payouts import first_payment_id, new_payout_id
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 from nodes.core.models import Kind
 from nodes.rpc.errors import InvalidArgument, NotFound
 from tests.support.gateway.desk import desk as desk

@@ -10,14 +10,9 @@ from lxml import html
 from msgspec.structs import replace
 
 from interbank.v1 import payout_pb2 as pb
-from nodes.core.closed_loop.payouts import (
-    Payout,
-    PayoutState,
-    end_to_end_id,
-    message_id_of,
-    new_payout_id,
-)
+from nodes.core.closed_loop.payouts import Payout, PayoutState, end_to_end_id, message_id_of
 from nodes.core.closed_loop.real_account import Correction
+from nodes.core.funding.payout_ids import new_payout_id
 from nodes.core.models import Kind
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, Unavailable
 from nodes.storage.gateway_tables import save_bank_transfers, save_payouts

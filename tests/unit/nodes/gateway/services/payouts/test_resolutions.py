@@ -18,10 +18,9 @@ from nodes.core.closed_loop.payouts import (
     PayoutResolution,
     PayoutRun,
     PayoutState,
-    first_payment_id,
-    new_payout_id,
     state_of,
 )
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 from nodes.core.models import Kind
 from nodes.gateway.services.bank_statements.service import BankStatementService
 from nodes.gateway.services.bulk_funding.funder import Funder

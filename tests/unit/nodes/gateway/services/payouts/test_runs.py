@@ -16,16 +16,10 @@ from interbank.v1 import proposal_pb2
 from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, ListPaymentsRequest
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payout_plans import PLAN_LIFETIME_US
-from nodes.core.closed_loop.payouts import (
-    DestinationSource,
-    Payout,
-    PayoutDestination,
-    PayoutResolution,
-    first_payment_id,
-    new_payout_id,
-)
+from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutResolution
 from nodes.core.closed_loop.real_account import RealAccount
 from nodes.core.funding.batches import Row, payout_row_id
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.bulk_funding.funder import Funder

@@ -17,16 +17,10 @@ from nodes.common.clock import Clock, clock
 from nodes.common.tasks import cancel_all
 from nodes.core.closed_loop.bank_debts import TRANSIT_DAYS_MAX
 from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition, State
-from nodes.core.closed_loop.payouts import (
-    Payout,
-    PayoutResolution,
-    PayoutRun,
-    end_to_end_id,
-    first_payment_id,
-    new_payout_id,
-)
+from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutRun, end_to_end_id
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import Line
+from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 from nodes.core.funding.write_offs import first_write_off_id
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Consent, Kind, Transaction
 from nodes.core.settlement import Debt

@@ -22,10 +22,10 @@ from nodes.core.closed_loop.payouts import (
     PayoutDestination,
     PayoutRun,
     PayoutState,
-    payout_id_of,
     state_of,
 )
 from nodes.core.funding.batches import Row
+from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind, Reason, Vote, VoteKind
 from nodes.core.users.registry import RegistryChange, lock
