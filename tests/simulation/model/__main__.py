@@ -7,7 +7,7 @@ import time
 import click
 
 from tests.simulation.model.search import Search
-from tests.simulation.model.space import Bounds, small_cluster
+from tests.simulation.model.space import Bounds, cluster_with_group, small_cluster
 
 
 @click.command()
@@ -19,6 +19,12 @@ from tests.simulation.model.space import Bounds, small_cluster
     type=click.IntRange(1, 2),
     default=1,
     help="The number of payments in the model. The default is 1.",
+)
+@click.option(
+    "--group",
+    type=click.IntRange(1),
+    metavar="AMOUNT",
+    help="Replace the payments with a payment group, whose two legs each have this amount. The payer has 100.",
 )
 @click.option(
     "--epochs",
@@ -37,7 +43,9 @@ from tests.simulation.model.space import Bounds, small_cluster
     help="The maximum number of times that each bank asks the gateway for a missing decision. By default,"
     " there is no limit.",
 )
-def main(states: int, payments: int, epochs: int, streams: int | None, inquiries: int | None) -> None:
+def main(
+    states: int, payments: int, group: int | None, epochs: int, streams: int | None, inquiries: int | None
+) -> None:
     """Check the commit protocol by exploring every reachable state of a small cluster with two banks.
 
     If a state violates an invariant, the command prints the shortest sequence of events that leads to that state,
@@ -47,11 +55,11 @@ def main(states: int, payments: int, epochs: int, streams: int | None, inquiries
     bounds = Bounds(epochs, streams, inquiries)
     started = time.monotonic()
     gc.disable()
-    search = Search(small_cluster(payments, bounds))
+    search = Search(cluster_with_group(group, bounds) if group else small_cluster(payments, bounds))
     found = search.run(states)
     extent = "exhausted" if found.is_complete else "NOT exhausted, stopped"
     print(
-        f"{extent}: {found.states:,} states, bounds: {payments} payments, {bounds};"
+        f"{extent}: {found.states:,} states, bounds: {'a group' if group else f'{payments} payments'}, {bounds};"
         f" depth {found.depth}, {len(search.space.states):,} states of single nodes,"
         f" {len(search.space.messages)} messages; {found.played_out:,} played out to their end;"
         f" {time.monotonic() - started:.1f} s"

@@ -1,5 +1,6 @@
 """The invariants of every state of the small cluster."""
 
+from interbank.group_ids import is_leg_id
 from nodes.core.models import AttemptKey, Outcome, Transaction, Vote, VoteKind
 from tests.simulation.model.nodes import BankState, GatewayState, Message
 
@@ -10,6 +11,7 @@ def check_state(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:
     """Return what is violated; empty if nothing is."""
     return (
         _check_reported(gateway)
+        or _check_group(gateway)
         or _check_atomicity(gateway, banks)
         or _check_money(gateway, banks)
         or next(filter(None, map(_check_sums, banks)), "")
@@ -37,6 +39,11 @@ def is_at_rest(gateway: GatewayState, banks: tuple[BankState, ...], payments: tu
 def _check_reported(gateway: GatewayState) -> str:
     recorded = {(decision.transaction, decision.outcome) for decision in gateway.disk.decisions}
     return "I8 a reported outcome is not on the gateway's disk" if gateway.reported - recorded else ""
+
+
+def _check_group(gateway: GatewayState) -> str:
+    legs = [(it.outcome, it.epoch) for it in gateway.disk.decisions if is_leg_id(it.transaction.payment_id)]
+    return "I38 the group is split" if legs and legs != [legs[0]] * 2 else ""
 
 
 def _check_atomicity(gateway: GatewayState, banks: tuple[BankState, ...]) -> str:

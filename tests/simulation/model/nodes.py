@@ -7,6 +7,7 @@ The clock stands still, and hash chains are not part of a state.
 
 from typing import Any, NamedTuple
 
+from interbank.group_ids import is_leg_id
 from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Coordinator, Decided, Request
 from nodes.core.history.hash_chain import HashChain, genesis_head
@@ -27,6 +28,7 @@ from tests.simulation.simulator.process import finish
 
 TIMEOUT_MS = 1000
 GATEWAY = "gateway"
+GROUP_KEY = b"g" * 16, "alice"
 _PEER: Any = "peer"
 """Stands in for the callbacks that only an engine calls."""
 
@@ -59,7 +61,7 @@ class Event(NamedTuple):
     """An event other than a message: ``what`` happens, and which payment or bank it is about."""
 
     what: str
-    about: Transaction | str | None = None
+    about: Transaction | tuple[Transaction, ...] | str | None = None
 
 
 class GatewayState(NamedTuple):
@@ -124,9 +126,12 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
     """Bring the rules into this state as it would arise: begin the payments, and count the votes."""
     rules = Coordinator(epoch=state.epoch, last_sequence=state.last_sequence, timeout_ms=TIMEOUT_MS)
     rules.connected.update(dict.fromkeys(banks, True))
+    if legs := [Request(payment, _PEER) for payment, _ in state.open if is_leg_id(payment.payment_id)]:
+        rules.begin_group(GROUP_KEY, legs, {})
     for number, (payment, voters) in enumerate(state.open):
         rules.set_clock(number, 0)
-        rules.begin(Request(payment, _PEER), {})
+        if not legs:
+            rules.begin(Request(payment, _PEER), {})
         for bank in voters:
             rules.count_vote(bank, Vote(*payment.key, state.epoch, VoteKind.YES, Reason.NONE), 0)
     rules.take_effects()
@@ -134,10 +139,12 @@ def _build_coordinator(state: GatewayState, banks: tuple[str, ...]) -> Coordinat
     return rules
 
 
-def _gateway_events(event: Event | Message) -> list[gateway_batch.Event]:
+def _gateway_events(event: Event | Message) -> list[gateway_batch.Event]:  # noqa: PLR0911 - one for each event
     match event:
         case Event("begin", Transaction() as payment):
             return [gateway_batch.Begin([Request(payment, _PEER)])]
+        case Event("begin", tuple(legs)):
+            return [gateway_batch.Begin([Request(leg, _PEER) for leg in legs], GROUP_KEY)]
         case Event("disconnect", str(bank)):
             return [gateway_batch.Disconnected(bank)]
         case Message(bank, _, Vote() as vote):

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from interbank.group_ids import is_leg_id, leg_index
 from nodes.core.models import AttemptKey, DecisionMessage, Prepare, Transaction, Vote
 from tests.simulation.model.invariants import check_state, check_votes, is_at_rest
 from tests.simulation.model.nodes import GATEWAY, Event, InquiryMessage, Message, Opening
@@ -109,8 +110,8 @@ class Search:
         for _ in range(_ROUNDS_MAX):
             for bank in BANKS:
                 global_state = self._settle(global_state, bank, Event("open"))
-            for payment in self.space.cluster.payments:
-                global_state = self._settle(global_state, GATEWAY, Event("begin", payment))
+            for request in self.space.cluster.requests:
+                global_state = self._settle(global_state, GATEWAY, Event("begin", request))
             global_state = self._settle(global_state, GATEWAY, Event("deadline"))
             gateway, *banks = self.space.split(global_state)
             if is_at_rest(gateway, tuple(banks), self.space.cluster.payments):
@@ -144,6 +145,8 @@ def describe(node: str, event: Event | Message) -> str:
             happens = f"receives from {sender}: {_quote(content)}"
         case Event("begin", Transaction() as payment):
             happens = f"receives a request for payment {payment.payment_id[0]}"
+        case Event("begin"):
+            happens = "receives a request for the group"
         case Event("disconnect", bank):
             happens = f"loses its stream to {bank}"
         case Event(what):
@@ -168,4 +171,6 @@ def _quote(content: object) -> str:
 
 
 def _name(attempt: AttemptKey) -> str:
-    return f"payment {attempt.payment_id[0]} of epoch {attempt.epoch}"
+    payment_id = attempt.payment_id
+    name = f"leg {leg_index(payment_id)}" if is_leg_id(payment_id) else f"payment {payment_id[0]}"
+    return f"{name} of epoch {attempt.epoch}"

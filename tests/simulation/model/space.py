@@ -6,12 +6,14 @@ Neither does a crash between two sends, which is equivalent to losing the later 
 messages are numbered when they first occur, and a global state is one integer.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from interbank.group_ids import is_leg_id, list_leg_ids
 from nodes.core.models import Transaction, Vote
 from tests.simulation.model.nodes import (
     GATEWAY,
+    GROUP_KEY,
     BankState,
     Event,
     GatewayState,
@@ -53,6 +55,19 @@ class Cluster(NamedTuple):
 
     payments: tuple[Transaction, ...]
     bounds: Bounds
+
+    @property
+    def requests(self) -> Sequence[Transaction | tuple[Transaction, ...]]:
+        """What a client may send in one call: each payment, or else all legs of a payment group."""
+        return [self.payments] if is_leg_id(self.payments[0].payment_id) else self.payments
+
+
+def cluster_with_group(amount_minor: int, bounds: Bounds) -> Cluster:
+    """Return a payment group with two legs of this amount, from an account that contains 100."""
+    ids = list_leg_ids(GROUP_KEY[0], 2)
+    return Cluster(
+        tuple(Transaction(leg, "alice", "HDFC", "bob", "ICICI", amount_minor, "INR", "") for leg in ids), bounds
+    )
 
 
 def small_cluster(payments: int, bounds: Bounds) -> Cluster:
@@ -165,8 +180,8 @@ class Space:
         return events
 
     def _gateway_events(self, state: GatewayState) -> Iterator[Event]:
-        for payment in self.cluster.payments:
-            yield Event("begin", payment)
+        for request in self.cluster.requests:
+            yield Event("begin", request)
         if state.open:
             yield Event("deadline")
         for bank in state.connected:

@@ -4,7 +4,7 @@ import pytest
 
 from tests.simulation.model.nodes import BankState, GatewayState
 from tests.simulation.model.search import Search
-from tests.simulation.model.space import Bounds, small_cluster
+from tests.simulation.model.space import Bounds, cluster_with_group, small_cluster
 from tests.simulation.simulator.mutants import MUTANTS
 from tests.simulation.simulator.mutation import applied
 
@@ -30,6 +30,18 @@ def test_a_bounded_space_is_explored_completely(payments, bounds, states):
     """The number is fixed, so that a change of the rules or the search that skips states is noticed."""
     found = Search(small_cluster(payments, bounds)).run(100_000)
     assert (found.violation, found.is_complete, found.states) == ("", True, states)
+
+
+@pytest.mark.parametrize(
+    ("amount_minor", "mutant"),
+    [(50, "commits a leg without waiting for the others"), (60, "declines only the leg that has failed")],
+)
+def test_no_state_splits_a_group_unless_a_bug_does(amount_minor, mutant):
+    cluster = cluster_with_group(amount_minor, Bounds(epochs=1, streams=1, inquiries=0))
+    found = Search(cluster).run(_STATES)
+    assert (found.violation, found.is_complete) == ("", True)
+    with applied(_MUTANTS[mutant]):
+        assert Search(cluster).run(_STATES).violation == "I38 the group is split"
 
 
 def test_a_search_that_was_stopped_is_not_reported_as_complete():

@@ -52,7 +52,10 @@ From seed 10,000,000 on, one bank *recovers* over real streams. It has its own l
 
 From seed 20,000,000 on, these ranges of seeds repeat, and every bank has a *ceiling*.
 
-WHAT IS CHECKED. Invariants I1 to I14 and I17 to I37, listed in invariants.py. Each batch of a node is checked
+From seed 40,000,000 on, all those ranges repeat, and callers also send *payment groups* of two to four legs. They
+retry them with the same or with other legs, and try to pay a leg, or to use a group's key, for a single payment.
+
+WHAT IS CHECKED. Invariants I1 to I14 and I17 to I38, listed in invariants.py. Each batch of a node is checked
 before its messages are sent, each reader against the disk, and the disks after each phase. At the end no client
 may be waiting, no money may be held, no request may be open, and the banks must know of every revocation.
 
@@ -76,6 +79,7 @@ WHERE TO READ. nodes/core/__init__.py explains the protocol. Then, in this order
     replica_faults.py                   the same for schedules with replicas
     stream_faults.py                    the same for schedules with real streams
     kinds.py, checkout.py               the events of mixed schedules, and of those with checkout
+    groups.py, group_checks.py          the events of schedules with payment groups, and their rules
     own_ledger_faults.py                the same for schedules with own ledgers, and their end
     institution.py, own_ledger_bank.py  such a ledger with its calls; its node, and a reconciliation
     recovery_faults.py                  the events of schedules in which a bank recovers, and their end

@@ -22,6 +22,8 @@ class Callers:
 
     def __init__(self, world: World) -> None:
         self._requested: dict[IdempotencyKey, Transaction] = {}
+        self._groups: dict[tuple[Transaction, ...], Call] = {}
+        """The payment groups without a final answer, by their legs."""
         self._answered: set[IdempotencyKey] = set()
         """Payments with a final answer."""
         self._world = world
@@ -68,6 +70,13 @@ class Callers:
             self._world.trace("request", transaction)
             self.send(transaction)
 
+    def submit_group(self, call: Call) -> None:
+        """Request a payment group, and repeat it in the liveness phase until it has an answer."""
+        self._groups[call.legs] = call
+        self._world.observer.requested |= dict.fromkeys(call.legs)
+        self._world.trace("request group", *call.legs)
+        self._world.network.send(CALLERS, GATEWAY, "pay", call)
+
     def retry(self) -> None:
         """Send a payment again, usually unchanged, sometimes with a changed field."""
         if self._requested:
@@ -98,16 +107,18 @@ class Callers:
         waiting = self.list_waiting()
         for transaction in waiting:
             self.send(transaction)
-        return bool(waiting)
+        for call in list(self._groups.values()):
+            self.submit_group(call)
+        return bool(waiting or self._groups)
 
     def answer(self, message: Message) -> None:
         """Receive an answer."""
         call, answer = message.body
         key = call.transaction.key
-        if self._requested.get(key) == call.transaction and isinstance(
-            answer, Decided | Superseded | IdempotencyConflict | BankUnknown
-        ):
-            self._answered.add(key)
+        if isinstance(answer, Decided | Superseded | IdempotencyConflict | BankUnknown):
+            self._groups.pop(call.legs, None)
+            if self._requested.get(key) == call.transaction:
+                self._answered.add(key)
 
     def send(self, transaction: Transaction) -> None:
         """Send one call for a transaction, even if its id has been used."""

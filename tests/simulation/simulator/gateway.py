@@ -63,6 +63,12 @@ class Call(NamedTuple):
     client: str
     number: int
     transaction: Transaction
+    legs: tuple[Transaction, ...] = ()
+    """For a payment group, all legs. Each answer names one of them as its ``transaction``."""
+    group_key: IdempotencyKey | None = None
+
+    def __repr__(self) -> str:
+        return f"Call(client={self.client!r}, number={self.number}, transaction={self.legs or self.transaction})"
 
     def __call__(self, answers: list[tuple[Request, Answer]]) -> None:
         """Make it a `Reply`, under which the results of a batch list its answers."""
@@ -211,6 +217,9 @@ class Gateway(Process):
         if transaction.kind is not Kind.PAYMENT and not self.engine.clock.verdict().is_confirmed:
             self._world.network.send(GATEWAY, message.sender, "answer", (call, WrongClock(GATEWAY)))
             return
+        if call.legs:
+            self._begin_group(call, now_us)
+            return
         if transaction.duration_s:
             transaction = replace(transaction, expires_at_us=now_us + transaction.duration_s * 1_000_000)
         if terms := transaction.request_terms:
@@ -232,6 +241,19 @@ class Gateway(Process):
         self._requests_received += 1
         label = STARTED if self._world.observer.told.is_started(transaction.key) else ""
         self.inbox.append(gateway_batch.Begin([Request(transaction, cast(Reply, call), token, label)]))
+
+    def _begin_group(self, call: Call, now_us: int) -> None:
+        self._requests_received += 1
+        requests = [
+            Request(
+                leg,
+                cast(Reply, call._replace(transaction=leg)),
+                Consent(leg.payer, consent.fingerprint(leg), now_us),
+                STARTED if self._world.observer.told.is_started(leg.key) else "",
+            )
+            for leg in call.legs
+        ]
+        self.inbox.append(gateway_batch.Begin(requests, call.group_key))
 
     def look_up(self, message: Message) -> None:
         """Return the state of a payment to a client, as `PaymentService.GetPayment` does."""
@@ -432,7 +454,8 @@ class Gateway(Process):
         requests = sum([isinstance(event, gateway_batch.Begin) for event in events])
         unavailable = {bank for bank, is_connected in coordinator.connected.items() if not is_connected}
         inquiries = sum([isinstance(event, gateway_batch.Inquiry) for event in events])
-        callers, may_lack_records = self.count_waiting() + requests, self.divergence.may_lack_records(BANKS)
+        asked = sum([len(event.requests) for event in events if isinstance(event, gateway_batch.Begin)])
+        callers, may_lack_records = self.count_waiting() + asked, self.divergence.may_lack_records(BANKS)
         before = StateBefore({*coordinator.in_flight}, unavailable, callers, world.now_ms, may_lack_records)
 
         clock_checks = ClockChecks(self, world.clocks) if world.clocks.has_faults else None

@@ -13,6 +13,7 @@ from nodes.core.coordinator import (
     BankUnavailable,
     BankUnknown,
     Decided,
+    LegIdAsKey,
     Overloaded,
     Superseded,
     WrongClock,
@@ -29,6 +30,7 @@ from nodes.core.models import (
     VoteKind,
 )
 from nodes.gateway import batch as gateway_batch
+from tests.simulation.simulator import group_checks
 from tests.simulation.simulator.checkout_rules import GATEWAY_ONLY
 from tests.simulation.simulator.gateway import BOOTED_MS, TIMEOUT_MS, Call, Gateway, StateBefore, list_answers
 from tests.simulation.simulator.network import BANKS, GATEWAY
@@ -36,8 +38,8 @@ from tests.simulation.simulator.oracle import read_head, require
 from tests.simulation.simulator.rules import as_requested, find_objections
 lazy from tests.simulation.simulator.world import World
 
-_OWN_REASONS = Reason.BANK_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED
-"""The gateway may give these for a transaction that it has started. rule_checks.py checks that they are true."""
+_OWN_REASONS = Reason.BANK_LIMIT_EXCEEDED, Reason.MANDATE_REVOKED, Reason.OTHER_LEG_DECLINED
+"""The gateway may give these for a started transaction. rule_checks.py and group_checks.py check them."""
 
 
 class GatewayBatchChecks(NamedTuple):
@@ -52,10 +54,12 @@ class GatewayBatchChecks(NamedTuple):
     def check(self) -> None:
         """Run all checks, and record the decisions."""
         answers = list_answers(self.result)
-        self._check_callers(len(answers))
+        self._check_callers(sum(group_checks.count_answered(call.legs, answer) for call, answer in answers))
         self._check_connections()
         self._check_in_flight()
         effects = self.result.effects
+        if self.world.has_groups:
+            group_checks.check_batch(self.gateway.coordinator, effects)
         if not self.events and not effects.decisions:
             return
         if effects.decisions:
@@ -144,7 +148,8 @@ class GatewayBatchChecks(NamedTuple):
             keys = [pending.key for pending in in_flight if not pending.transaction.reference]
             fullest = max(sum(coordinator.awaits(bank, key) for key in keys) for bank in BANKS)
             count = sum(pending.transaction.kind not in GATEWAY_ONLY for pending in in_flight)
-            is_within_capacity = count <= world.capacity and fullest <= world.bank_capacity
+            rest = (group_checks.LEGS_MAX - 1) * world.has_groups  # A group needs room only for its first leg.
+            is_within_capacity = count <= world.capacity + rest and fullest <= world.bank_capacity + rest
             require(
                 is_within_capacity,
                 "I10 the payments in flight do not exceed the capacity",
@@ -257,8 +262,8 @@ class GatewayBatchChecks(NamedTuple):
             observer.voted_at_us.get((bank, attempt), 0)
             for bank in (transaction.payer_bank, transaction.payee_bank)
         )
-        if decision.reason is Reason.MANDATE_REVOKED:
-            # In the same batch, a vote may follow the revocation that caused the decline.
+        if decision.reason in (Reason.MANDATE_REVOKED, Reason.OTHER_LEG_DECLINED):
+            # In the same batch, a vote may follow the revocation or the veto that caused the decline.
             arrived = tuple(at_us if recorded else 0 for at_us, recorded in zip(arrived, times, strict=True))
         require(times == arrived, "I9 each decision records when its votes arrived", (decision, arrived))
 
@@ -283,6 +288,9 @@ class GatewayBatchChecks(NamedTuple):
     def _check_answer(self, call: Call, answer: Answer) -> None:
         asked, evidence = call.transaction, (call, answer)
         known = self.world.observer.decided.get(asked.key)
+        if self.world.has_groups and group_checks.is_true_refusal(asked, call.legs, answer, self._list_used()):
+            return
+        require(not isinstance(answer, LegIdAsKey), "I38 only the ID of a leg is reserved", evidence)
         if isinstance(answer, Decided):
             require(answer.decision == known, "I6 a client receives the recorded outcome", evidence)
             require(
@@ -316,6 +324,10 @@ class GatewayBatchChecks(NamedTuple):
             require(answer.bank not in BANKS, "I10 an unavailable bank is not reported as unknown", evidence)
             named = getattr(asked, answer.field.replace("account", "bank"))
             require(named == answer.bank, "I10 the error names the account whose bank is unknown", evidence)
+
+    def _list_used(self) -> list[Transaction]:
+        records = *self.world.observer.decided.values(), *self.gateway.coordinator.in_flight.values()
+        return [record.transaction for record in records]
 
     def _is_revoked_charge(self, asked: Transaction) -> bool:
         """Return whether this is a charge whose mandate was revoked before this batch."""

@@ -67,6 +67,11 @@ This one is about a bank's ceiling, and is checked in bank_checks.py:
 
     I37  a bank accepts no inflow that could take the sum of its customers' balances above its ceiling
 
+This one is about payment groups, and is checked in group_checks.py:
+
+    I38  all legs of a group are started, committed or declined together; one of a declined group's legs has the
+         reason; a key names a group or another transaction, never both
+
 Approvals and charges are follow-ons, so the checks of I19 on each start and each vote apply I25 and I26 too.
 
 The checks in `SAFETY` hold at every moment, and those in `LIVENESS` once faults have stopped and everything is
@@ -83,7 +88,7 @@ from nodes.core.ledger import counterparty_bank
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Transaction
 from nodes.core.settlement import Window
 from nodes.core.validation import format_payment_id
-from tests.simulation.simulator import checkout_rules, rules
+from tests.simulation.simulator import checkout_rules, group_checks, rules
 from tests.simulation.simulator.network import BANKS, CURRENCIES, GATEWAY, NEW_USER
 from tests.simulation.simulator.observer import Observer
 from tests.simulation.simulator.oracle import (
@@ -188,6 +193,11 @@ def i2_banks_apply_the_decisions(evidence: Evidence) -> None:
                 is_posted = entry.outcome == Outcome.COMMITTED
                 claim = "posts only what was" if is_posted else "aborts nothing that was"
                 require(is_posted == is_commit, f"I2 {name} {claim} decided", (entry, decision))
+
+
+def i38_no_group_is_split(evidence: Evidence) -> None:
+    """All legs of a payment group have one outcome. By I2 and I10, every bank then posts all its legs or none."""
+    group_checks.check_whole(evidence.decisions)
 
 
 def i3_decisions_are_immutable(evidence: Evidence) -> None:
@@ -491,6 +501,7 @@ SAFETY: tuple[Invariant, ...] = (
     i24_accounts_exist_once_opened,
     i25_requests_end_at_most_once,
     i26_charges_fit_their_mandates,
+    i38_no_group_is_split,
 )
 LIVENESS: tuple[Invariant, ...] = (
     i10_every_commit_is_posted,

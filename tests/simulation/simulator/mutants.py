@@ -864,5 +864,21 @@ MUTANTS = [
     Mutant("exempts an opening balance from the ceiling", Participant, "_vote_first", "inflow_minor > 0", "hold.kind is not Kind.OPEN and inflow_minor > 0"),
     Mutant("declines everything above its ceiling", Participant, "_vote_first", "inflow_minor > 0 and ", ""),
     Mutant("has no ceiling with its own ledger", bank_batch, "load_state", "outbox, ceiling_minor", "outbox"),
+    # Payment groups
+    Mutant("commits a leg without waiting for the others", Coordinator, "count_vote", "pending.legs or (pending,)", "(pending,)"),
+    Mutant("waits only for the last leg", Coordinator, "_commit_if_prepared", "reversed(attempts)", "attempts[-1:]"),
+    Mutant("declines only the leg that has failed", Coordinator, "_decline", "failed.legs or (failed,)", "(failed,)"),
+    Mutant("gives every leg the reason of one", Coordinator, "_decline", "Reason.OTHER_LEG_DECLINED", "reason"),
+    Mutant("blames the first leg for a timeout", Coordinator, "expire", " and (late.votes_due or not late.legs)", ""),
+    Mutant("rechecks only the last leg against the cap", Coordinator, "_commit_if_prepared", "for pending in attempts:\n            if not", "for pending in attempts[-1:]:\n            if not"),
+    Mutant("lets legs evade the limit for one payment", Coordinator, "_start_group", "earlier_minor += leg.transaction.amount_minor", "pass"),
+    Mutant("keeps counting the legs of a group that was not started", Coordinator, "_start_group", "legs[:index]", "()"),
+    Mutant("admits a group by its first leg", Coordinator, "_check_group", "for request in new:", "for request in new[:1]:"),
+    Mutant("takes a retry with more legs for the same group", Coordinator, "_check_group", "if new and not all(", "if False and not all("),
+    Mutant("compares only the first leg of a retry", Coordinator, "_check_group", "in known:\n", "in known[:1]:\n"),
+    Mutant("lets a group take the key of a payment", Coordinator, "_check_group", "if not known and (", "if False and ("),
+    Mutant("lets a payment take the key of a group", Coordinator, "begin", "elif key[1] in self.totals.group_payers and", "elif False and"),
+    Mutant("forgets at a start who has sent groups", Totals, "replay", "if is_leg_id(decision.transaction.payment_id):", "if False:"),
+    Mutant("pays a leg by itself", Coordinator, "begin", "if is_leg_id(transaction.payment_id):", "if False:"),
 ]
 # fmt: on

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
-from itertools import chain, count, islice
+from itertools import count, islice
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ import click
 
 from tests.simulation.simulator.mutants import MUTANTS, Mutant
 from tests.simulation.simulator.schedule import (
+    GROUP_SEEDS,
     OWN_LEDGER_SEEDS,
     PLAIN_EVERY,
     RECOVERY_SEEDS,
@@ -127,6 +128,8 @@ def _bisect(failing: Sequence[Mutant], seed: int) -> dict[Mutant, Result]:
 
 
 def _sort_of(seed: int) -> str:
+    if seed >= GROUP_SEEDS:
+        return "groups"
     if seed >= RECOVERY_SEEDS:
         return "recoveries"
     if seed >= OWN_LEDGER_SEEDS:
@@ -135,7 +138,7 @@ def _sort_of(seed: int) -> str:
 
 
 def _generate_seeds(sort: str) -> Iterator[int]:
-    seeds = chain.from_iterable((number, OWN_LEDGER_SEEDS + number, RECOVERY_SEEDS + number) for number in count())
+    seeds = (first + number for number in count() for first in (0, OWN_LEDGER_SEEDS, RECOVERY_SEEDS, GROUP_SEEDS))
     return (seed for seed in seeds if sort in (_ANY_SORT, _sort_of(seed)))
 
 

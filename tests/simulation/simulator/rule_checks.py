@@ -26,6 +26,7 @@ from nodes.core.models import (
 from nodes.core.settlement import window_number
 from nodes.core.validation import validate_prepares
 from tests.simulation.simulator import checkout_rules, rules
+from tests.simulation.simulator.group_checks import list_siblings
 from tests.simulation.simulator.network import API_KEY_LIMITS_MINOR, BANKS, CUSTOMERS, GATEWAY
 from tests.simulation.simulator.oracle import fold, list_accounts, list_flows, read_journal, require
 lazy from tests.simulation.simulator.world import World
@@ -88,12 +89,23 @@ class GatewayRuleChecks:
                 self._check_revoked(decision)
             elif decision.transaction.kind in checkout_rules.GATEWAY_ONLY:
                 self._check_without_banks(decision, effects)
+            elif legs := list_siblings(decision.transaction, (it.transaction for it in self._log)):
+                self._check_unstarted_leg(decision, legs)
             elif decision.reason is not Reason.BANK_UNAVAILABLE:
                 is_true = decision.reason in self._find_objections(decision)
                 require(is_true, "I10 the gateway declines only with a true reason", decision)
         self.started = {key: each for key, each in self.started.items() if key not in effects.decisions}
         self._check_in_flight()
         self._check_totals()
+
+    def _check_unstarted_leg(self, decision: Decision, legs: list[Transaction]) -> None:
+        """Check that the leg would have exceeded a limit, together with the legs before it."""
+        if decision.reason is not Reason.OTHER_LEG_DECLINED:
+            count, started = legs.index(decision.transaction) + 1, self.started
+            self.started = started | {leg.key: leg for leg in legs[:count]}
+            found = self._find_exceeded(decision.transaction, decision.sequence - count, 0)
+            self.started = started
+            require(decision.reason in found, "I10 the gateway declines only with a true reason", decision)
 
     def _check_in_flight(self) -> None:
         revoked = {each.mandate for each in self._list_committed(len(self._log)) if each.kind is Kind.REVOCATION}
@@ -154,6 +166,10 @@ class GatewayRuleChecks:
         transaction, bank, moment = decision.transaction, decision.transaction.payer_bank, decision.sequence - 1
         cap, closed = self._promised.pop(transaction.key)
         if decision.reason is Reason.BANK_LIMIT_EXCEEDED:
+            earlier = [
+                leg for leg in list_siblings(transaction, self.started.values()) if leg.key < transaction.key
+            ]
+            moment -= len(earlier)
             is_true = closed < len(self._ends) and decision.reason in self._find_exceeded(transaction, moment, 0)
             require(is_true, "I10 a cap declines a started transfer only after a window has closed", decision)
         elif decision.is_committed and bank in rules.list_limited(transaction):
@@ -192,12 +208,13 @@ class GatewayRuleChecks:
             used_minor = sum(each.amount_minor for each in ordered if (each.payer, each.api_key_id) == key)
             if used_minor + added_minor > API_KEY_LIMITS_MINOR.get(transaction.api_key_id, 0):
                 found.add(Reason.API_KEY_LIMIT_EXCEEDED)
+        legs = list_siblings(transaction, self.started.values()) or [transaction]
         for name in rules.list_limited(transaction):
             if name in limiter.caps and used[name] + added_minor > limiter.caps[name]:
                 found.add(Reason.BANK_LIMIT_EXCEEDED)
             if limits := limiter.users.get(name):
                 pairs = (
-                    (limits.per_payment_minor, transaction.amount_minor),
+                    (limits.per_payment_minor, sum(leg.amount_minor for leg in legs)),
                     (limits.per_day_minor, used[name] + added_minor),
                 )
                 found |= {Reason.USER_LIMIT_EXCEEDED for most, total in pairs if most is not None and total > most}

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from tests.simulation.simulator.checkout import CheckoutEvents
 from tests.simulation.simulator.checkout_rules import list_open_requests, list_unterminated
 from tests.simulation.simulator.events import BaseEvents, Event
+from tests.simulation.simulator.groups import GroupEvents
 from tests.simulation.simulator.invariants import check_liveness, check_safety
 from tests.simulation.simulator.kinds import KindEvents
 from tests.simulation.simulator.network import BANKS, GATEWAY, USERS
@@ -45,6 +46,8 @@ RECOVERY_SEEDS = 10_000_000
 """From this seed on, a bank loses its database and banks lie. Only some of these schedules have an own ledger."""
 CEILING_SEEDS = 20_000_000
 """From this seed on, the ranges of seeds above repeat, and every bank has a ceiling."""
+GROUP_SEEDS = 40_000_000
+"""From this seed on, all ranges of seeds above repeat, with payment groups."""
 _RECOVERED_OWN_LEDGER_EVERY = 7
 PLAIN_EVERY = 3
 """One schedule in this many has only payments, which is the fastest way to a bug of two-phase commit."""
@@ -106,7 +109,8 @@ def run_schedule(seed: int, log: list[str] | None = None, *, is_observed: bool =
         has_own_ledgers=has_own_ledgers,
         has_wrong_clocks=seed % _WRONG_CLOCKS_EVERY == 16 and not has_recoveries,
         has_recoveries=has_recoveries,
-        has_ceilings=seed >= CEILING_SEEDS,
+        has_ceilings=seed % GROUP_SEEDS >= CEILING_SEEDS,
+        has_groups=seed >= GROUP_SEEDS,
     )
     violation, noticed = "", 0
     world.is_copied = number % _COPIED_EVERY == 0 and not (has_own_ledgers or has_recoveries)
@@ -226,6 +230,7 @@ class SafetyPhase:
             (1, OwnLedgerFaults(world, base).weighted_events() if world.institutions else []),
             (world.clocks.has_faults, nodes.clock_events()),
             (1 + world.is_mixed, self._recovery.weighted_events() if self._recovery else []),
+            (world.has_groups, GroupEvents(world, base).weighted_events()),
         )
         weighted = [
             (event, share * weight * rngs[f"weights of table {number}"].choice(factors))

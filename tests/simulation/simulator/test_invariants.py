@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from interbank.group_ids import first_leg_id
 from interbank.outbox import OutboxState
 from nodes.core import mandates, payment_requests
 from nodes.core.follow_ons import refund_of
@@ -132,6 +133,7 @@ _BROKEN = [
     ("i26_charges_fit_their_mandates", _log(_GRANT, replace(_charge(2, 1), other_initiator="carol"))),
     ("i26_charges_fit_their_mandates", _log(_GRANT, _REVOCATION, _charge(2, 1))),
     ("i26_charges_fit_their_mandates", _log(_GRANT, _TERMINATION)),
+    ("i38_no_group_is_split", _log(replace(_PAYMENT, payment_id=first_leg_id(_ID)))),
     ("i26_every_revocation_reaches_its_banks", {**_log(_GRANT, _REVOCATION), "HDFC": _TERMINATED}),
 ]
 

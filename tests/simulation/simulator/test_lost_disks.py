@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import closing
+from itertools import groupby
 from pathlib import Path
 from uuid import UUID
 
@@ -13,6 +14,7 @@ from interbank.blocking import run_without_loop
 from nodes.bank.batch import load_state
 from nodes.bank.roll_forward import complete_until, explain_staleness, roll_forward
 from nodes.bank_history.reader import BankHistory
+from nodes.core.groups import group_of
 from nodes.core.history.records import ClientReceipt
 from nodes.core.models import Decision, IdempotencyKey, Kind, Outcome, Reason
 from nodes.gateway.banks.handshake import DivergenceCheck
@@ -62,14 +64,18 @@ def _write_file(path: Path, image: bytes) -> None:
 
 
 def _run_and_crash(
-    seed: int, folder: Path | None, *, is_mixed: bool = False, has_checkout: bool = False
+    seed: int, folder: Path | None, *, is_mixed: bool = False, has_checkout: bool = False, has_groups: bool = False
 ) -> tuple[Observer, dict[str, bytes], dict[str, bytes]]:
     """Run a safety phase, kill all processes, and write their disks to files in ``folder``, if it is given.
 
     Returns the evidence, and a copy of each disk from the middle of the phase and from its end.
     """
     world = World(
-        RandomStreams(seed), is_mixed=is_mixed, has_opens=is_mixed and seed % 2 == 1, has_checkout=has_checkout
+        RandomStreams(seed),
+        is_mixed=is_mixed,
+        has_opens=is_mixed and seed % 2 == 1,
+        has_checkout=has_checkout,
+        has_groups=has_groups,
     )
     world.is_copied = True
     try:
@@ -105,10 +111,13 @@ def _settle(cluster: InProcessCluster, decided: Mapping[IdempotencyKey, Decision
     for bank, state in cluster.banks.items():
         effects = cluster.process_batch([Connected(bank, state.participant.in_doubt())])
         cluster.send(bank, [], effects.decision_messages[bank])
-    for payment_id, payer in sorted({transaction.key for transaction in cluster.gateway.coordinator.unresolved}):
-        decision = decided.get((payment_id, payer))
+    unresolved = sorted(
+        {attempt.key for attempt in cluster.gateway.coordinator.unresolved}, key=lambda it: it[::-1]
+    )
+    for (first_id, payer), keys in groupby(unresolved, group_of):
+        decision = decided.get((first_id, payer))
         is_committed = decision is not None and decision.is_committed
-        assert not cluster.resolve(UUID(bytes=payment_id), payer=payer, commit=is_committed)
+        assert not cluster.resolve(*(UUID(bytes=key[0]) for key in keys), payer=payer, commit=is_committed)
 
 
 def _check_rules(cluster: InProcessCluster, observer: Observer) -> None:
@@ -164,7 +173,7 @@ def test_after_a_recovery_every_reported_outcome_holds_and_nothing_is_in_doubt(t
     for seed in range(_SCHEDULES):
         folder = tmp_path / str(seed)
         folder.mkdir()
-        observer, copies, _ = _run_and_crash(seed, folder, is_mixed=seed % 3 > 0)
+        observer, copies, _ = _run_and_crash(seed, folder, is_mixed=seed % 3 > 0, has_groups=seed % 4 < 2)
         if not _lose_and_recover(node, folder, copies[node] if comes_back == "an old copy" else None):
             continue
         recovered += 1

@@ -10,6 +10,7 @@ import pytest
 from tests.simulation.simulator.coverage import ROWS
 from tests.simulation.simulator.schedule import (
     CEILING_SEEDS,
+    GROUP_SEEDS,
     OWN_LEDGER_SEEDS,
     PLAIN_EVERY,
     RECOVERY_SEEDS,
@@ -25,6 +26,8 @@ _SEEDS = [
     *range(OWN_LEDGER_SEEDS, OWN_LEDGER_SEEDS + 40),
     *range(RECOVERY_SEEDS, RECOVERY_SEEDS + 40),
     *(CEILING_SEEDS + first + number for first in (0, OWN_LEDGER_SEEDS, RECOVERY_SEEDS) for number in range(10)),
+    *range(GROUP_SEEDS, GROUP_SEEDS + 40),
+    *(GROUP_SEEDS + first + number for first in (OWN_LEDGER_SEEDS, RECOVERY_SEEDS) for number in range(5)),
 ]
 """The short simulation, which CI runs."""
 _FURTHER_SEEDS = [seed for seed in range(360, 6000) if seed < 750 or seed % PLAIN_EVERY == 0]
@@ -77,6 +80,8 @@ _SITUATIONS = (
     "scenario: empty and close",
     "scenario: open in doubt",
     "forge",
+    "request group",
+    "scenario: close window before the votes",
     "scenario: race to end request",
     "scenario: reach request deadline",
     "scenario: reach end of period",

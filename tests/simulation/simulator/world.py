@@ -143,11 +143,14 @@ class World:
         has_wrong_clocks: bool = False,
         has_recoveries: bool = False,
         has_ceilings: bool = False,
+        has_groups: bool = False,
     ) -> None:
         self.rngs = rngs
         """The random stream of each source of faults and of each setting, by name (randomness.py)."""
         self.is_mixed = is_mixed
         """Whether it has every kind of transaction, limits and windows, or only payments."""
+        self.has_groups = has_groups
+        """Whether callers also send payment groups."""
         self.has_opens = has_opens
         """Whether one of the accounts in a mixed world must be opened first."""
         self.has_checkout = has_checkout
