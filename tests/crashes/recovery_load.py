@@ -1,7 +1,8 @@
 """The load of ``make torture-recovery``, and what the gateway has acknowledged to it.
 
-Payments, approvals and charges leave a `Receipt`. Each kind of `Access` is granted and withdrawn in a stream, in
-which the first and the newest grant stay in force. So the same probe must accept some access and reject the rest.
+Payments, the legs of groups, approvals and charges leave a `Receipt`. Each kind of `Access` is granted and withdrawn
+in a stream, in which the first and the newest grant stay in force. So the same probe must accept some access and
+reject the rest.
 """
 
 import time
@@ -16,6 +17,7 @@ from typing import ClassVar, NamedTuple
 from interbank import (
     Client,
     ClientError,
+    GroupOrder,
     MandateTerms,
     NotFound,
     PaymentOrder,
@@ -111,6 +113,7 @@ class Receipt(NamedTuple):
     answered_at_us: int
     order: PaymentOrder | None = None
     """What to send in order to repeat a payment."""
+    group: GroupOrder | None = None
 
 
 def _result_of(found: PaymentResult | PaymentView) -> tuple[str, str, int]:
@@ -127,9 +130,11 @@ class Load:
         self._random = Random(f"{seed}/payments")
         self._user_numbers = count(1)
         self._unanswered: list[PaymentOrder] = []
+        self._unanswered_group: GroupOrder | None = None
 
     def pay(self, clients: Clients) -> bool:
-        """Send a batch of payments, or resend the unanswered ones. Return whether a limit has declined any."""
+        """Send a group and a batch, or resend what is unanswered. Return whether a limit has declined any."""
+        self._pay_group(clients)
         orders = self._unanswered or [self._new_order() for _ in range(self._random.randint(1, _BATCH_MAX))]
         answers = clients.users[_PAYER].pay_many(orders)
         self._unanswered = [
@@ -144,9 +149,23 @@ class Load:
             raise errors[0]
         return any(receipt.kind == LIMIT_DECLINE for receipt in receipts)
 
+    def _pay_group(self, clients: Clients) -> None:
+        random = self._random
+        payer, amounts_minor = f"{_PAYER}@{random.choice(_BANKS)}", range(1, _LIMIT_MINOR // 2)
+        group = self._unanswered_group = self._unanswered_group or GroupOrder.create(
+            PaymentOrder.create(
+                payer, f"{_CUSTOMER}@{bank}", currency=_CURRENCY, amount_minor=random.choice(amounts_minor)
+            )
+            for bank in random.choices(_BANKS, k=random.randint(2, 4))
+        )
+        answer = clients.users[_PAYER].send_group(group)
+        self._unanswered_group = None
+        for order, leg in zip(group.legs, answer.legs, strict=True):
+            self._keep("leg", _PAYER, leg, order, group)
+
     def find_wrong_balances(self, clients: Clients) -> list[str]:
         """Resend the unanswered payments, and compare the payer's balance at each bank with the receipts."""
-        if self._unanswered:
+        if self._unanswered or self._unanswered_group:
             self.pay(clients)
         expected = {f"{_PAYER}@{bank}": _OPENING_MINOR for bank in _BANKS}
         for receipt in self.receipts:
@@ -191,10 +210,17 @@ class Load:
         return clients.operator.call(request).user.name
 
     def _keep(
-        self, what: str, user: str, answer: PaymentResult | PaymentView, order: PaymentOrder | None = None
+        self,
+        what: str,
+        user: str,
+        answer: PaymentResult | PaymentView,
+        order: PaymentOrder | None = None,
+        group: GroupOrder | None = None,
     ) -> Receipt:
         kind = f"{what} {answer.outcome}" + (f": {answer.reason}" if answer.reason else "")
-        receipt = Receipt(kind, user, answer.transaction_id, _result_of(answer), time.time_ns() // 1000, order)
+        receipt = Receipt(
+            kind, user, answer.transaction_id, _result_of(answer), time.time_ns() // 1000, order, group
+        )
         self.receipts.append(receipt)
         return receipt
 

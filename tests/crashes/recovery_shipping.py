@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
-from interbank.names import format_transaction_id
+from interbank.names import format_transaction_id, transaction_id_from_key
 from interbank.v1.bank_pb2 import ListInDoubtRequest
-from nodes.core.models import Outcome
+from nodes.core.groups import group_of
+from nodes.core.models import IdempotencyKey, Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.validation import format_payment_id
 from nodes.storage import database_at
@@ -61,18 +62,18 @@ class Shipment:
 
     def abort(self, unknown: Sequence[str]) -> None:
         """Resolve the holds that the recovery has listed as ``unknown``, as an operator would."""
-        config, aborted = self._cluster.config, set[str]()
+        config, aborted = self._cluster.config, set[IdempotencyKey]()
         for bank in self.survivors:
             with connect_bank(config, bank) as client:
                 keys = [(hold.key.payment_id, hold.key.payer) for hold in client.call(ListInDoubtRequest()).holds]
             for payment_id, initiator in keys:
-                name = format_transaction_id(payment_id, initiator)
+                name, group = format_transaction_id(payment_id, initiator), group_of((payment_id, initiator))
                 line = f"payment {format_payment_id(payment_id)} of {initiator}:"
-                if name not in aborted and any(listed.startswith(line) for listed in unknown):
+                if group not in aborted and any(listed.startswith(line) for listed in unknown):
                     resolve_in_doubt(
                         config, bank, name, commit=False, actor="torture", reason="its decision was lost"
                     )
-                    aborted.add(name)
+                    aborted.add(group)
 
     def is_after(self, receipt: Receipt, ends_at_us: int) -> bool:
         """Return whether the receipt's transaction was decided after the end of the recovered history."""
@@ -83,16 +84,23 @@ class Shipment:
         for receipt in receipts:
             name, is_later = receipt.transaction_id, self.is_after(receipt, ends_at_us)
             # Only the payee's bank records both accounts of a payment.
-            payee_bank = receipt.order.payee_account.partition("@")[2] if receipt.order else ""
+            orders = receipt.group.legs if receipt.group else [receipt.order] if receipt.order else []
+            banks = {
+                transaction_id_from_key(it.payment_id, receipt.user): it.payee_account.partition("@")[2]
+                for it in orders
+            }
+            is_proven = {*banks.values()} <= {*self.survivors} and any(
+                (bank, leg) in self._posted for leg, bank in banks.items()
+            )
             if is_later and receipt.answered_at_us < self.started_at_us:
                 yield f"{name} ({receipt.kind}) was answered before the log was shipped, but is after the end"
             elif name not in lost:
-                if is_later and name not in self._recorded:
+                if is_later and self._recorded.isdisjoint({name, *banks}):
                     yield f"{name} ({receipt.kind}) is after the end and in no ledger, but has survived"
             elif not is_later:
                 yield f"{name} ({receipt.kind}) is before the end, but was lost"
-            elif (payee_bank, name) in self._posted:
-                yield f"{name} ({receipt.kind}) was posted by {payee_bank}, but was not rescued"
+            elif is_proven:
+                yield f"{name} ({receipt.kind}) was posted by a payee's bank, but was not rescued"
 
     def check_list(self, receipts: Sequence[Receipt], lost: Collection[str], file: str | None) -> Iterator[str]:
         """Yield a finding unless ``file`` lists just what the survivors had posted of the ``lost`` receipts."""

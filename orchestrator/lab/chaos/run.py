@@ -23,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from interbank import PaymentOrder
+from interbank import GroupOrder, PaymentOrder
 from nodes.common.errors import CommandError
 from nodes.common.waiting import poll
 from nodes.control.client import SupervisorNotRunning, SupervisorTimeout
@@ -358,6 +358,11 @@ def make_workers(
             account, random.choice([each for each in payees if each != account]), random.randint(1, 500)
         )
 
+    def pay_all_banks(payer: str, random: Random) -> GroupOrder:
+        account = f"{payer}@{random.choice(banks)}"
+        payee = random.choice([name for name in TRANSFER_USERS if name != payer])
+        return GroupOrder.create(request(account, f"{payee}@{bank}", random.randint(1, 500)) for bank in banks)
+
     shared = SharedRequests(partial(pay_own_account, Random(f"{seed}/duplicate")))
     workers: list[Worker] = [
         DuplicateWorker(f"duplicate-{n}", duplicate_user, connect, history, shared)
@@ -372,6 +377,8 @@ def make_workers(
     for name in TRANSFER_USERS:
         generate = partial(pay_anybody, name, banks, Random(f"{seed}/{name}"))
         workers.append(TransferWorker(name, name, connect, history, generate))
+    generate_group = partial(pay_all_banks, TRANSFER_USERS[0], Random(f"{seed}/groups"))
+    workers.append(TransferWorker("groups", TRANSFER_USERS[0], connect, history, generate_group))
     for name in _READER_USERS:
         generate = partial(pay_anybody, name, banks[:1], Random(f"{seed}/{name}"))
         workers.append(ReadYourWritesWorker(name, connect, history, generate, _OPENING_MINOR))

@@ -96,7 +96,7 @@ def check_audit(report: AuditReport, receipts: int = 0) -> list[Verdict]:
         findings[finding.check].append(str(finding))
     claims = {
         "receipt": ("every acknowledged outcome is in the databases", receipts),
-        "atomicity": ("each payment happened at all of its banks, or at none", report.decisions),
+        "atomicity": ("each payment and each group happened at all of its banks, or at none", report.decisions),
         "exactly once": ("no payment happened twice", report.entries),
         "money": ("no money was created or lost", len(report.money)),
         "double entry": ("the balance of every account matches its journal", report.entries),
@@ -266,7 +266,7 @@ def check_history(
         describe_attempt(each)
         for each in payments
         if each.outcome in (DECLINED, REJECTED)
-        and each.detail != "bank_unavailable"
+        and each.detail not in ("bank_unavailable", "other_leg_declined")
         and (each.detail, each.payer) != ("insufficient_funds", may_lack_funds)
     )
     accepted_conflicts = (describe_attempt(each) for each in conflicts if each.outcome != REJECTED)

@@ -23,7 +23,16 @@ from operator import not_
 from pathlib import Path
 from random import Random
 
-from interbank import Client, ClientError, NotFound, PaymentOrder, Rejected, Unauthenticated, new_payment_id
+from interbank import (
+    Client,
+    ClientError,
+    GroupOrder,
+    NotFound,
+    PaymentOrder,
+    Rejected,
+    Unauthenticated,
+    new_payment_id,
+)
 from interbank.v1.settlement_pb2 import Window
 from nodes.common.errors import CommandError
 from nodes.common.waiting import Deadline, poll, while_shrinking
@@ -40,13 +49,14 @@ _MAX_PENDING = 100
 _RETRY_INTERVAL_S = 0.02
 _CONFLICT_PROBABILITY = 0.01
 
+Order = PaymentOrder | GroupOrder
 Connect = Callable[[str], Client]
 """Returns a client that is logged in as the given user."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One attempt to send a payment, and its response. ``detail`` is the decline reason or the error."""
+    """One attempt to send a payment or a leg, and its response. ``detail`` is the decline reason or the error."""
 
     client: str
     request: PaymentOrder
@@ -237,21 +247,24 @@ class Worker:
                 if isinstance(error, Rejected) or self._closed.wait(_RETRY_INTERVAL_S):
                     raise
 
-    def attempt(self, request: PaymentOrder, *, is_conflict: bool = False) -> str:
-        """Send a payment once, record the response, and return its outcome."""
-        sent_s = self.history.now_s()
+    def attempt(self, request: Order, *, is_conflict: bool = False) -> str:
+        """Send a payment or a group once, record the response for each payment, and return the outcome."""
+        payments, sent_s = request.legs if isinstance(request, GroupOrder) else [request], self.history.now_s()
         try:
-            result = self.call(lambda client: client.send(request))
-            response = result.outcome if result.outcome in OUTCOMES else UNKNOWN, result.reason, result.replayed
+            responses = self.call(lambda client: _send(client, request))
         except Rejected as error:
-            response = REJECTED, str(error), False
+            responses = [(REJECTED, str(error), False)] * len(payments)
         except ClientError as error:
-            response = UNKNOWN, f"{type(error).__name__}: {error}", False
-        attempt = Attempt(self.name, request, sent_s, self.history.now_s(), *response, is_conflict)
-        self.history.attempts.append(attempt)
-        return attempt.outcome
+            responses = [(UNKNOWN, f"{type(error).__name__}: {error}", False)] * len(payments)
+        ended_s = self.history.now_s()
+        attempts = [
+            Attempt(self.name, payment, sent_s, ended_s, *response, is_conflict)
+            for payment, response in zip(payments, responses, strict=True)
+        ]
+        self.history.attempts.extend(attempts)
+        return attempts[0].outcome
 
-    def settle(self, request: PaymentOrder, *, is_conflict: bool = False) -> str:
+    def settle(self, request: Order, *, is_conflict: bool = False) -> str:
         """Send a payment until its outcome is known, and return it. Returns `UNKNOWN` only after `close`."""
         while not self._closed.is_set():
             if (outcome := self.attempt(request, is_conflict=is_conflict)) != UNKNOWN:
@@ -260,18 +273,27 @@ class Worker:
         return UNKNOWN
 
 
+def _send(client: Client, request: Order) -> list[tuple[str, str, bool]]:
+    """Return the outcome, the reason and whether it was replayed, for each payment."""
+    if isinstance(request, GroupOrder):
+        group = client.send_group(request)
+        return [(leg.outcome, leg.reason, group.replayed) for leg in group.legs]
+    result = client.send(request)
+    return [(result.outcome if result.outcome in OUTCOMES else UNKNOWN, result.reason, result.replayed)]
+
+
 class TransferWorker(Worker):
-    """Sends the payments that ``generate`` returns.
+    """Sends the payments and the payment groups that ``generate`` returns.
 
     A payment without an outcome is retried between new ones, so an unavailable bank does not block the worker.
     """
 
     def __init__(
-        self, name: str, user: str, connect: Connect, history: History, generate: Callable[[], PaymentOrder]
+        self, name: str, user: str, connect: Connect, history: History, generate: Callable[[], Order]
     ) -> None:
         super().__init__(name, user, connect, history)
         self._generate = generate
-        self._pending: deque[PaymentOrder] = deque()
+        self._pending: deque[Order] = deque()
         self._retry_at_s = 0.0
 
     def step(self) -> None:

@@ -23,4 +23,7 @@ limits reports that it has exhausted them:
     python -m tests.simulation.model --payments 1 --epochs 3 --streams 2 --inquiries 0      1.6 million
     python -m tests.simulation.model --payments 1 --epochs 2 --streams 3 --inquiries 2      9.4 million
     python -m tests.simulation.model --payments 2 --epochs 2 --streams 1 --inquiries 0      18.3 million
+
+With ``--group AMOUNT``, the two payments are the legs of a payment group. The payer can afford two legs of 50, but
+not two of 60.
 """

@@ -2,12 +2,13 @@
 
 from msgspec.structs import replace
 
+from interbank.group_ids import list_leg_ids
 from nodes.core.follow_ons import capture_of, expiry_of, refund_of, void_of
 from nodes.core.mandates import charge_of, revocation_of
 from nodes.core.models import Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
-from tests.simulation.simulator.gateway import TIMEOUT_MS, Gateway
-from tests.simulation.simulator.network import GATEWAY, NEW_USER
+from tests.simulation.simulator.gateway import TIMEOUT_MS, Call, Gateway
+from tests.simulation.simulator.network import CALLERS, GATEWAY, NEW_USER
 from tests.simulation.simulator.rules import as_requested
 from tests.simulation.simulator.scripts.cluster import ALICE, BOB, Cluster, catches
 
@@ -147,6 +148,18 @@ def the_credit_of_a_window_covers_only_what_commits_in_that_window(cluster: Clus
     cluster.operate(Gateway.close_window)
     cluster.deliver_all()
     cluster.complete(cluster.payment(100))
+
+
+@catches("rechecks only the last leg against the cap", is_mixed=True, has_groups=True)
+def a_closed_window_declines_a_group_whose_last_leg_stays_within_its_bank(cluster: Cluster) -> None:
+    _cap(cluster, 0)
+    cluster.commit(cluster.payment(100, BOB, ALICE))
+    first, last = list_leg_ids(key_id := cluster.new_id(), 2)
+    legs = cluster.payment(100, payment_id=first), cluster.payment(payee=("bob", "HDFC"), payment_id=last)
+    cluster.world.callers.submit_group(Call(CALLERS, 0, legs[0], legs, (key_id, "alice")))
+    cluster.deliver_in_order("pay", "receive")
+    cluster.operate(Gateway.close_window)
+    cluster.deliver_all()
 
 
 @catches(
