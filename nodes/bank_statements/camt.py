@@ -16,6 +16,7 @@ from interbank.sanitize import quote
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
 from nodes.bank_statements.xml_records import ADVICE, Record, read_records
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
+from nodes.core.closed_loop.top_up import find_references
 
 TOO_MANY_ENTRIES = f"there are more than {ENTRIES_MAX:,} entries in all; import fewer days at a time"
 
@@ -27,13 +28,15 @@ _AMOUNT_PLACES = 6
 """ISO 20022 allows five decimal places. What some banks write far beyond them is the error of a binary float."""
 _PART_AMOUNTS = "Amt", "AmtDtls/TxAmt/Amt", "AmtDtls/CntrValAmt/Amt", "AmtDtls/InstdAmt/Amt"
 """The places in which banks state the amount of one transfer of an entry, in order of preference."""
+_REMITTANCE = "RmtInf/Strd/CdtrRefInf/Ref", "RmtInf/Ustrd", "RmtInf/Strd/AddtlRmtInf"
 _FILE_IDS = "MsgId", "PmtInfId"
 _BALANCE_TYPES = "PRCD", "OPBD", "ITBD", "CLBD"
 """The types of booked balances, in the order in which they occur on one day."""
 _RETURN_CODES = "RRTN", "RPCR"
 """The transaction codes of a reversal because of a return, and because of a request for cancellation."""
 _EVENING = "18:00"
-"""Many banks issue a day's statement that evening. One from earlier on its own day was fetched on demand."""
+"""A camt.053 declares its closing balance final, and many banks issue it that evening. One from earlier on its own
+day may have been fetched on demand. The time can thus only raise a question, which a typed balance answers."""
 
 
 class Balance(NamedTuple):
@@ -226,6 +229,7 @@ def _read_transfers(entry: Record, account: str, position: int) -> Iterator[Bank
             _describe(whole, details[0], account)
             whole.bank_reference = whole.bank_reference or _text(details[0], "Refs/AcctSvcrRef")[:_NAME_MAX]
         whole.text = whole.text or _text(entry, "AddtlNtryInf")[:_TEXT_MAX]
+        _add_clues(whole, details, account, _text(entry, "AddtlNtryInf"))
         yield whole
     elif len(details) > 1 and (parts := _split(whole, details, account)):
         for part in parts:
@@ -237,6 +241,8 @@ def _read_transfers(entry: Record, account: str, position: int) -> Iterator[Bank
         # Staff must see a debit that contains any return, and must not overlook the top-ups in a credit.
         marks = [_is_return(detail) for detail in details]
         whole.is_return |= any(marks) and (all(marks) or not whole.is_credit)
+        if not whole.is_credit:
+            _add_clues(whole, details, account, _text(entry, "AddtlNtryInf"))
         yield whole
 
 
@@ -286,6 +292,7 @@ def _split(whole: BankStatementEntry, details: list[Record], account: str) -> li
         part.is_credit = _is_credit(detail) if _text(detail, "CdtDbtInd") else whole.is_credit
         part.bank_reference = _text(detail, "Refs/AcctSvcrRef")[:_NAME_MAX] or whole.bank_reference
         _describe(part, detail, account)
+        _add_clues(part, [detail], account)
     total_minor = sum(part.amount_minor * (1 if part.is_credit == whole.is_credit else -1) for part in parts)
     return parts if total_minor == whole.amount_minor else []
 
@@ -293,8 +300,7 @@ def _split(whole: BankStatementEntry, details: list[Record], account: str) -> li
 def _describe(transfer: BankStatementEntry, detail: Record, account: str) -> None:
     """Set the text, the counterparty, the ID and the return mark of a transfer on ``account`` from its TxDtls."""
     transfer.is_return |= _is_return(detail)
-    paths = "RmtInf/Strd/CdtrRefInf/Ref", "RmtInf/Ustrd", "RmtInf/Strd/AddtlRmtInf"
-    remittance = _clean(" ".join(line for path in paths for line in detail.all(path)))
+    remittance = _clean(" ".join(line for path in _REMITTANCE for line in detail.all(path)))
     transfer.text = (remittance or _text(detail, "AddtlTxInf"))[:_TEXT_MAX]
     party = "RltdPties/Dbtr" if transfer.is_credit else "RltdPties/Cdtr"
     transfer.counterparty = _text(detail, f"{party}/Nm", f"{party}/Pty/Nm")[:_NAME_MAX]
@@ -304,6 +310,18 @@ def _describe(transfer: BankStatementEntry, detail: Record, account: str) -> Non
         # In a return, some banks keep the roles of the original transfer, and others swap them.
         ibans = (_compact(_text(detail, f"RltdPties/{role}Acct/Id/IBAN")) for role in ("Cdtr", "Dbtr"))
         transfer.counterparty_iban = next((iban for iban in ibans if iban not in ("", account)), "")
+
+
+def _add_clues(transfer: BankStatementEntry, details: list[Record], account: str, entry_text: str = "") -> None:
+    """Add what can connect a debit with a top-up. None of it may enter the text, which identifies the entry."""
+    paths = [f"RltdPties/{role}Acct/Id/IBAN" for role in ("Cdtr", "Dbtr")]
+    ibans = {_compact(_text(detail, path)) for detail in details for path in paths}
+    transfer.other_ibans.extend(sorted(ibans - {"", account, transfer.counterparty_iban}))
+    if not transfer.is_credit:
+        paths = [*_REMITTANCE, "AddtlTxInf", "Refs/EndToEndId"]
+        texts = [_clean(" ".join(line for path in paths for line in detail.all(path))) for detail in details]
+        references = {reference for text in (entry_text, *texts) for reference in find_references(text)}
+        transfer.other_references.extend(sorted(references - find_references(transfer.text)))
 
 
 def _compact(account: str) -> str:

@@ -336,8 +336,8 @@ class StatementPart(_message.Message):
     is_interim: _builtins.bool
     """True if the closing balance may precede the end of its day, as in a report from the morning of that day."""
     created_date: _builtins.str
-    """The day on which the bank has created the statement (`CreDtTm`), written `YYYY-MM-DD`. It may be empty. The gateway
-    uses this field and the previous one to decide through which day the balance is final.
+    """The day on which the bank has created the statement (`CreDtTm`), written `YYYY-MM-DD`. The gateway uses this field
+    and the previous one to decide through which day the balance is final. Without it, the last day is not final.
     """
     def __init__(
         self,
@@ -532,6 +532,8 @@ class BankStatementEntry(_message.Message):
     FILE_IDS_FIELD_NUMBER: _builtins.int
     BATCH_NUMBER_FIELD_NUMBER: _builtins.int
     MAY_BE_RECALL_FIELD_NUMBER: _builtins.int
+    OTHER_REFERENCES_FIELD_NUMBER: _builtins.int
+    OTHER_IBANS_FIELD_NUMBER: _builtins.int
     booking_date: _builtins.str
     """The booking date, written `YYYY-MM-DD`. It may be empty if the entry is not booked."""
     amount_minor: _builtins.int
@@ -570,8 +572,17 @@ class BankStatementEntry(_message.Message):
     """
     may_be_recall: _builtins.bool
     """True if a debit may take back a top-up although it has neither mark, for example because its transaction code is
-    `RRTN`. The gateway also sets it for a debit that quotes a member's reference.
+    `RRTN`. The gateway also sets it for a debit that quotes a member's reference, or goes to the IBAN from which a
+    top-up came.
     """
+    @_builtins.property
+    def other_references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a debit, the members' references that its details have outside `text`, such as those in a batch."""
+
+    @_builtins.property
+    def other_ibans(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The other parties' IBANs apart from `counterparty_iban`: the payer of a credit, or the payees of a batch."""
+
     def __init__(
         self,
         *,
@@ -591,10 +602,12 @@ class BankStatementEntry(_message.Message):
         file_ids: _builtins.str = ...,
         batch_number: _builtins.int = ...,
         may_be_recall: _builtins.bool = ...,
+        other_references: _abc.Iterable[_builtins.str] | None = ...,
+        other_ibans: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "may_be_recall", b"may_be_recall", "text", b"text"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "amount_minor", b"amount_minor", "bank_reference", b"bank_reference", "batch_number", b"batch_number", "booking_date", b"booking_date", "counterparty", b"counterparty", "counterparty_iban", b"counterparty_iban", "currency", b"currency", "end_to_end_id", b"end_to_end_id", "file_ids", b"file_ids", "is_booked", b"is_booked", "is_credit", b"is_credit", "is_return", b"is_return", "is_reversal", b"is_reversal", "may_be_recall", b"may_be_recall", "other_ibans", b"other_ibans", "other_references", b"other_references", "text", b"text"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

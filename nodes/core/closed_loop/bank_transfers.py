@@ -104,6 +104,14 @@ class StatementEntry(Record, frozen=True):
     """The same number for the transfers of a statement that the bank booked as one entry, and otherwise 0."""
     may_be_recall: bool = False
     """Whether a debit without either mark has the code of a return, or quotes a member's reference."""
+    other_references: tuple[str, ...] = ()
+    """The members' references that a debit has outside its text."""
+    other_ibans: tuple[str, ...] = ()
+
+    @property
+    def ibans(self) -> set[str]:
+        """The IBANs of all other parties."""
+        return {self.counterparty_iban, *self.other_ibans} - {""}
 
     @property
     def undoes_transfer(self) -> bool:
@@ -167,6 +175,8 @@ class BankTransfer(Record, frozen=True):
     """The text form of `answers`, or of `marks`. It is empty for the dismissals of release 3.2 and earlier."""
     may_be_recall: bool = False
     """True for a debit that is no reversal, but about which staff must say whether it takes back a top-up."""
+    payer_checksum: str = ""
+    """The `checksum_of` the IBAN from which a credit came, if the statement has named it."""
 
     @property
     def answers(self) -> list[Answer]:
@@ -284,7 +294,19 @@ def transfer_of(entry: StatementEntry, iban: str, bank: str, currency: str) -> B
         payout_reference=entry.payout_reference,
         has_counterparty_iban=bool(entry.counterparty_iban),
         may_be_recall=may_be_recall,
+        payer_checksum=checksum_of(min(entry.ibans), iban) if entry.is_credit and entry.ibans else "",
     )
+
+
+def checksum_of(payer_iban: str, own_iban: str) -> str:
+    """Return 32 bits by which a payer's IBAN is recognized without being stored. They must never change."""
+    return digest(own_iban, payer_iban)[:8]
+
+
+def as_possible_recall(debit: BankTransfer) -> BankTransfer:
+    """Return a debit as a question for staff, unless something else explains it, or they have answered."""
+    is_explained = debit.is_reversal or debit.is_foreign or debit.payout_reference or debit.dismissals
+    return debit if is_explained or debit.is_dismissed else replace(debit, may_be_recall=True, is_open=True)
 
 
 def key_of(transfer: BankTransfer) -> tuple[str, bool, int, str, str]:

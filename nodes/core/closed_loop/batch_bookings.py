@@ -2,7 +2,7 @@
 
 The form that was imported first stays recorded. The other form stands for those records, and changes nothing. In
 particular, the parts of a recorded credit are not credited, because staff may have deposited them by hand.
-Only two facts pass from the parts of a debit to its sum: that one is a reversal, and that they name payouts.
+Only two facts pass from the parts of a debit to its sum: that one may be a recall, and that they name payouts.
 
 There is one exception. A sum cannot show that one of its payouts went to the wrong IBAN, so its parts replace it.
 """

@@ -8,8 +8,8 @@ recovery that has lost records. A statement that fits the recorded balance makes
     is from that same day, and is not interim                 that day, unless that is the day of a recovery
     is interim, or is dated ahead                             the day before
 
-A statement that does not say when it was created counts as interim on its own day. Where a bank has no such
-statement, an operator's `AccountCheck` stands in for it.
+A statement that does not say when it was created counts as interim, because it may be from that morning. Where a
+bank has no final statement, an operator's `AccountCheck` stands in for it.
 """
 
 from typing import NamedTuple
@@ -32,7 +32,8 @@ class Coverage(NamedTuple):
 
 def with_final_balance(account: RealAccount, part: Part, today: str) -> RealAccount:
     """Apply the module's table to a part that has been imported into ``account``, and whose balance fits it."""
-    last, created = part.days[1], min(part.created_date or today, today)
+    last = part.days[1]
+    created = min(part.created_date or last, today)
     is_early = not part.is_interim and part.created_date == created == last
     is_closed = is_early or (not part.is_interim and created > last)
     day = last if is_closed else add_days(min(last, created), -1)

@@ -9,7 +9,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from nodes.core.closed_loop.bank_transfers import BankTransfer
+from nodes.core.closed_loop.bank_transfers import BankTransfer, Disposition
 from nodes.core.closed_loop.payout_resolutions import with_resolution
 from nodes.core.closed_loop.payouts import Payout, PayoutResolution, PayoutState, state_of
 from nodes.core.funding.payout_ids import new_payout_id
@@ -25,6 +25,13 @@ def may_concern(debit: BankTransfer, credit: BankTransfer) -> bool:
     if debit.iban != credit.iban or debit.booking_date < credit.booking_date:
         return False
     return debit.reference == credit.reference if debit.reference else debit.amount_minor == credit.amount_minor
+
+
+def may_reach_wallet(credit: BankTransfer) -> bool:
+    """Return whether a credit has been deposited, or is about to be, and no reversal has taken it back."""
+    is_deposited = credit.credited_sequence or credit.disposition is Disposition.DEPOSITED_BY_HAND
+    is_due = credit.reference and not credit.is_dismissed
+    return bool(is_deposited or is_due) and not (credit.is_reversed or credit.is_reversal)
 
 
 def can_take_back(payout: Payout) -> bool:

@@ -35,6 +35,7 @@ from interbank.money import format_money
 from nodes.core.closed_loop.bank_transfers import (
     BankTransfer,
     State,
+    as_possible_recall,
     digest,
     key_of,
     number_entries,
@@ -203,7 +204,11 @@ class _Books:
         entries, replaced, payout_ids, parts_of_sums = regroup(stated, records)
         self.parts_of_sums |= parts_of_sums
         self.payouts_of_sums |= payout_ids
-        entries = pair_entries(entries, records)
+        recall_ids = {key for key, parts in parts_of_sums.items() if any(it.may_be_recall for it in parts)}
+        entries = [
+            as_possible_recall(it) if it.id in recall_ids and not it.is_credit else it
+            for it in pair_entries(entries, records)
+        ]
         start = self.account.first_date if self.account and not self.statement.lacks_balances else ""
         has_money = part.closing_minor is not None or not all(transfer.is_foreign for transfer in stated)
         if correction_id in self.corrections.by_id:

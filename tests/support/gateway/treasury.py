@@ -75,7 +75,11 @@ class Treasury:
 
     async def upload(self, *entries, days_ago=0, **fields):
         self.booked += entries
-        dates = {"opening_date": self.day(9), "closing_date": self.day(days_ago)} | fields
+        dates = {
+            "opening_date": self.day(9),
+            "closing_date": self.day(days_ago),
+            "created_date": self.day() if days_ago else "",
+        } | fields
         statement = bank_statement_pb2.BankStatement(**statement_of(*self.booked, opening_minor=10**6, **dates))
         request = request_import(statement, (await self.call("PreviewStatement", statement=statement)).transfers)
         request.actor = "root"

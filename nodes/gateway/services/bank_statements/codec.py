@@ -113,7 +113,13 @@ def _parse_entry(entry: pb.BankStatementEntry, field: str) -> StatementEntry:
     parsed = StatementEntry(
         entry.booking_date, *money, *flags, bank_reference, *texts, entry.is_return, reference, *order, named_id
     )
-    return replace(parsed, batch_number=entry.batch_number, may_be_recall=entry.may_be_recall)
+    return replace(
+        parsed,
+        batch_number=entry.batch_number,
+        may_be_recall=entry.may_be_recall,
+        other_references=tuple(map(_one_line, entry.other_references)),
+        other_ibans=tuple(map(_one_line, entry.other_ibans)),
+    )
 
 
 def parse_correction(

@@ -26,6 +26,8 @@ from nodes.core.closed_loop.bank_transfers import (
     Disposition,
     State,
     StatementEntry,
+    as_possible_recall,
+    checksum_of,
     derive_text_keyed_records,
     doubt_equals,
     find_reversed,
@@ -37,6 +39,7 @@ from nodes.core.closed_loop.batch_bookings import split_sums
 from nodes.core.closed_loop.equal_credits import RECENT_DAYS
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
+from nodes.core.closed_loop.recalls import may_reach_wallet
 from nodes.core.closed_loop.statement_parts import Statement
 from nodes.core.closed_loop.statement_refusals import CorrectionOrder
 from nodes.core.closed_loop.statements import Plan, Recorded, plan_import
@@ -203,6 +206,9 @@ async def assess(
     ]
     marks = await find_marks(engine, statement.bank, undeposited, entries, split_ids)
     transfers |= {transfer.id: transfer for transfer in marks.transfers}
+    # A payout also goes to a member's IBAN, so the payouts are matched first.
+    new_entries = {key: entry for key, entry in entries.items() if key not in stored}
+    transfers |= await _find_debits_to_payers(engine, transfers, new_entries)
     is_corrected = any(not correction.is_filled for correction in (*recorded.corrections, *plan.corrections))
     paired = await _pair_reversals(engine, transfers, entries, stored.keys(), outcomes, is_corrected=is_corrected)
     transfers |= paired
@@ -355,7 +361,8 @@ async def _find_possible_recalls(engine: PaymentEngine, statement: Statement) ->
         return {debit.text: {debit.reference, *find_references(debit.text)} - {""} for debit in debits}
 
     quoted = await asyncio.get_running_loop().run_in_executor(_COMPARER, find)
-    if not (references := set[str]().union(*quoted.values())):
+    others = (entry.other_references for entry in statement.entries)
+    if not (references := set[str]().union(*quoted.values(), *others)):
         return statement
     known = {*await _find_accounts(engine, statement.bank, references)}
     # Staff may have assigned a credit whose reference names no account, or several.
@@ -363,11 +370,41 @@ async def _find_possible_recalls(engine: PaymentEngine, statement: Statement) ->
     known |= {transfer.reference for transfer in earlier if transfer.credited_sequence}
 
     def mark(entry: StatementEntry) -> StatementEntry:
-        is_quoting = not entry.is_credit and not known.isdisjoint(quoted.get(entry.text, ()))
+        is_quoting = not entry.is_credit and not known.isdisjoint(
+            (*quoted.get(entry.text, ()), *entry.other_references)
+        )
         return replace(entry, may_be_recall=True) if is_quoting else entry
 
     parts = [replace(part, entries=[mark(it) async for it in paced(part.entries)]) for part in statement.parts]
     return replace(statement, parts=parts)
+
+
+async def _find_debits_to_payers(
+    engine: PaymentEngine, transfers: Mapping[str, BankTransfer], entries: Mapping[str, StatementEntry]
+) -> dict[str, BankTransfer]:
+    """Return as possible recalls the debits among ``entries`` that go to an IBAN from which a top-up came."""
+
+    async def read(page: list[str], state: ReadState) -> list[BankTransfer]:
+        return await state.store.tables.bank_transfers.from_payers(page)
+
+    checksums = {
+        key: {checksum_of(iban, transfers[key].iban) for iban in entry.ibans}
+        async for key, entry in paced(entries.items())
+        if entry.ibans and not (entry.is_credit or transfers[key].payout_reference)
+    }
+    wanted, top_ups = set[str]().union(*checksums.values()), defaultdict[str, list[BankTransfer]](list)
+    stored = [it for page in pages([*wanted], _REFERENCES_PAGE) for it in await engine.read(partial(read, page))]
+    for credit in (*stored, *(transfers[key] for key in entries)):
+        if credit.payer_checksum in wanted and may_reach_wallet(credit):
+            top_ups[credit.payer_checksum].append(credit)
+    recalls = {}
+    async for key, own in paced(checksums.items()):
+        debit = transfers[key]
+        first_date = add_days(debit.booking_date, -_RECALL_DAYS)
+        days = (credit.booking_date for checksum in own for credit in top_ups[checksum])
+        if any(first_date <= day <= debit.booking_date for day in days):
+            recalls[key] = as_possible_recall(debit)
+    return recalls
 
 
 async def match(

@@ -209,3 +209,42 @@ async def test_a_collective_credit_is_either_listed_as_a_sum_or_credited_in_part
         await upload(office, file)
     assert (office.bank.gains(), [it.entry.amount_minor for it in await office.unmatched()]) == (gains, waiting)
     assert await office.account() == (MON, 14000)
+
+
+def debit_of(*details, text=""):
+    content = "".join(details) + (text and camt.tag("AddtlNtryInf", text))
+    return camt.entry(content, amount="30", direction="DBIT", day=camt.tag("Dt", TUE))
+
+
+def account_of(role):
+    return camt.tag(f"RltdPties/{role}Acct/Id/IBAN", "NL91 ABNA 0417 1643 00")
+
+
+@pytest.mark.parametrize(
+    ("debit", "state"),
+    [
+        (debit_of(camt.detail("fee"), camt.detail(ALICE)), State.POSSIBLE_RECALL),
+        (debit_of(camt.detail("fee"), camt.detail("back", account_of("Cdtr"))), State.POSSIBLE_RECALL),
+        (debit_of(camt.detail("back", account_of("Cdtr"))), State.POSSIBLE_RECALL),
+        (debit_of(camt.detail("back", account_of("Dbtr"))), State.POSSIBLE_RECALL),
+        (debit_of(camt.detail("back", camt.tag("AddtlTxInf", ALICE))), State.POSSIBLE_RECALL),
+        (debit_of(camt.detail("back"), text=ALICE), State.POSSIBLE_RECALL),
+        (debit_of(camt.detail("fee"), camt.detail("rent")), State.DEBIT),
+    ],
+    ids=range(7),
+)
+async def test_any_detail_of_a_debit_can_connect_it_with_a_top_up(office, debit, state):
+    await upload(office, camt.file_of(camt.booking(MON, "30", ALICE, account_of("Dbtr"))))
+    assert await upload(office, camt.file_of(debit, opening="30")) == [state]
+
+
+async def test_the_parts_of_a_recorded_sum_can_reveal_a_possible_recall(office):
+    await upload(office, camt.file_of(camt.booking(MON, "30", ALICE), debit_of()))
+    parts = camt.detail("fee", camt.money("10")), camt.detail(ALICE, camt.money("20"))
+    detailed = camt.file_of(camt.booking(MON, "30", ALICE), debit_of(*parts))
+    await upload(office, detailed)
+    [listed] = await office.unmatched()
+    assert listed.state == State.POSSIBLE_RECALL
+    await office.resolve(listed, keep_payouts=True)
+    await upload(office, detailed)
+    assert await office.unmatched() == []

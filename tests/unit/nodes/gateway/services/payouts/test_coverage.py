@@ -41,7 +41,8 @@ async def test_a_run_waits_for_the_statements_that_show_a_recall(treasury):
     [
         pytest.param(2, 0, False, False, False, id="the day before yesterday"),
         pytest.param(1, 0, False, True, True, id="yesterday"),
-        pytest.param(1, None, False, True, True, id="yesterday, without a time of creation"),
+        pytest.param(1, None, False, False, False, id="yesterday, without a time of creation"),
+        pytest.param(0, None, False, True, True, id="today, without a time of creation"),
         pytest.param(1, 1, False, True, False, id="yesterday evening"),
         pytest.param(1, 1, True, False, False, id="yesterday morning"),
         pytest.param(0, 0, True, True, True, id="this morning"),

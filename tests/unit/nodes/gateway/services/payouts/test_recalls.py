@@ -292,7 +292,11 @@ async def test_a_recall_that_matches_no_deposit_is_not_dismissed_without_an_answ
 # -- a recall without a mark ----------------------------------------------------
 
 
-@pytest.mark.parametrize("fields", [{}, {"text": "", "may_be_recall": True}], ids=["reference", "code"])
+@pytest.mark.parametrize(
+    "fields",
+    [{}, {"text": "", "may_be_recall": True}, {"text": "", "other_references": [reference_of("alice@HDFC")]}],
+    ids=["reference", "code", "batch"],
+)
 @pytest.mark.parametrize(
     ("answer", "paid_minor"),
     [({"take_back_account": "alice@HDFC", "take_back_minor": 200}, 50), ({"keep_payouts": True}, 250)],
@@ -364,6 +368,41 @@ async def test_an_unmarked_recall_does_not_pass_for_the_debit_of_a_run_with_its_
     await treasury.call("DownloadPayoutFile", run_id=run.id, actor="root")
     await treasury.upload(treasury.debit(250, reference_of("alice@HDFC")))
     assert (len((await treasury.evidence()).entries), await amounts(treasury, "OPEN")) == (1, [250])
+
+
+@pytest.mark.parametrize("is_same_upload", [False, True])
+@pytest.mark.parametrize(
+    ("fields", "is_stopped"),
+    [
+        ({"counterparty_iban": "DE1"}, True),
+        ({"other_ibans": ["DE3", "DE1"]}, True),
+        ({"counterparty_iban": "DE2"}, False),
+        ({"counterparty_iban": "DE3"}, False),
+        ({}, False),
+    ],
+    ids=["her IBAN", "in a batch", "a payer who was not credited", "a supplier", "a fee of the same amount"],
+)
+async def test_a_debit_to_the_iban_of_a_top_up_may_recall_it(treasury, fields, is_stopped, is_same_upload):
+    treasury.booked += treasury.credit(20, other_ibans=["DE1"]), treasury.credit(20, text="", other_ibans=["DE2"])
+    if not is_same_upload:
+        await treasury.upload()
+    await treasury.upload(treasury.debit(20, **fields))
+    listed = (await treasury.evidence()).entries
+    assert [entry.state for entry in listed] == [BANK_TRANSFER_STATE_POSSIBLE_RECALL] * is_stopped
+    for entry in listed:
+        assert await dismiss(treasury, entry.id, take_back_account="alice@HDFC", take_back_minor=20) == 20
+    await treasury.upload()
+    assert not (await treasury.evidence()).is_stopped
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_a_payout_to_the_iban_of_a_top_up_is_no_recall(treasury, top_ups, is_named):
+    await treasury.upload(treasury.credit(20, other_ibans=[IBANS["alice"]]))
+    run = await treasury.start(await plan(treasury))
+    await treasury.call("DownloadPayoutFile", run_id=run.id, actor="root")
+    text = run.message_id if is_named else ""
+    await treasury.upload(treasury.debit(270, text, counterparty_iban=IBANS["alice"]))
+    assert (await amounts(treasury, "SENT"), (await treasury.evidence()).is_stopped) == ([270], False)
 
 
 async def test_a_debit_that_is_accounted_for_may_still_have_paid_a_returned_payout(treasury):
