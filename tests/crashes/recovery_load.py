@@ -1,8 +1,8 @@
 """The load of ``make torture-recovery``, and what the gateway has acknowledged to it.
 
-Payments, the legs of groups, approvals and charges leave a `Receipt`. Each kind of `Access` is granted and withdrawn
-in a stream, in which the first and the newest grant stay in force. So the same probe must accept some access and
-reject the rest.
+Payments, the legs of groups, approvals and charges leave a `Receipt`. Each kind of `Access` is granted and
+withdrawn in a stream, in which the first and the newest grant stay in force. So the same probe must accept some
+access and reject the rest.
 """
 
 import time
