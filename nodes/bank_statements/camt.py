@@ -16,7 +16,7 @@ from interbank.sanitize import quote
 from interbank.v1.bank_statement_pb2 import BankStatementEntry
 from nodes.bank_statements.xml_records import ADVICE, Record, read_records
 from nodes.core.closed_loop.bank_transfers import ENTRIES_MAX
-from nodes.core.closed_loop.top_up import find_references
+from nodes.core.funding.top_up import find_references
 
 TOO_MANY_ENTRIES = f"there are more than {ENTRIES_MAX:,} entries in all; import fewer days at a time"
 
