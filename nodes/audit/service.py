@@ -27,7 +27,7 @@ from nodes.core.history.records import CHAIN_PAGE, RECORDS_PAGE, Recovery, Summa
 from nodes.core.ledger import Account, Hold
 from nodes.core.models import Contradiction, Decision, Record
 from nodes.core.settlement import Window
-from nodes.core.users.registry import RegistryChange, UserRow
+from nodes.core.users.registry_log import RegistryChange, UserRow
 from nodes.core.validation import EPOCH_MAX
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import Aborted, PermissionDenied, Unimplemented, invalid_fields

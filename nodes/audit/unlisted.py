@@ -7,7 +7,8 @@ from msgspec import DecodeError
 
 from nodes.audit.effects import is_customer
 from nodes.audit.record_types import Account, AccountStatus
-from nodes.core.users.registry import User, UserRow, current_users
+from nodes.core.users.registry import User
+from nodes.core.users.registry_log import UserRow, current_users
 
 
 class UnlistedAccount(NamedTuple):

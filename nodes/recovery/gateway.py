@@ -25,7 +25,8 @@ from nodes.core.limits import UserLimits
 from nodes.core.models import Outcome
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Debt
-from nodes.core.users.registry import NO_LIMITS, DeclaredUser
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import NO_LIMITS
 from nodes.core.validation import format_payment_id
 from nodes.gateway.services.cash.drawers import signed_minor
 from nodes.gateway.services.cash.rescued import scan_rescued

@@ -26,7 +26,7 @@ from nodes.common.local_time import set_zone
 from nodes.common.location import LogLocation
 from nodes.common.lock import file_lock, is_held
 from nodes.core.process_names import GATEWAY
-from nodes.core.users.registry import RegistryChange
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.main import main
 from nodes.gateway.options import GatewayOptions
 from nodes.recovery.copies import set_aside

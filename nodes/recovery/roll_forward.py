@@ -31,7 +31,7 @@ from nodes.core.history.witness import GONE_BACK, REMEDY, Choice
 from nodes.core.ledger import LedgerChanges
 from nodes.core.models import IdempotencyKey, Kind
 from nodes.core.process_names import GATEWAY
-from nodes.core.users.registry import RegistryChange
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.banks.head_proofs import HeadProofs
 from nodes.gateway.banks.readmission import order_rebuild, record_ledger
 from nodes.gateway.logs.commit_log import CommitLog

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from nodes.core.history.hash_chain import HashChain
 from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.users.display_names import DisplayName, has_left
-from nodes.core.users.registry import RegistryChange, StoredPassword, User, digest_users, user_rows
+from nodes.core.users.registry import StoredPassword, User
+from nodes.core.users.registry_log import RegistryChange, digest_users, user_rows
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.interface import GatewayStore
 from nodes.storage.registry_tables import RegistryWrites

@@ -11,7 +11,7 @@ from nodes.core.history.records import Recovery
 from nodes.core.ledger import Account, Entry, Hold, JournalSums, post_to
 from nodes.core.models import Decision, Kind
 from nodes.core.settlement import Window
-from nodes.core.users.registry import RegistryChange
+from nodes.core.users.registry_log import RegistryChange
 from nodes.storage.errors import TamperDetected
 from nodes.storage.interface import GatewayStore, Store
 

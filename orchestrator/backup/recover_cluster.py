@@ -24,8 +24,9 @@ from nodes.core.history.replay import RecoveryError
 from nodes.core.history.witness import Choice, Stop
 from nodes.core.limits import UserLimits
 from nodes.core.process_names import GATEWAY
+from nodes.core.users.changes import DeclaredUser
 from nodes.core.users.providers import STAFF
-from nodes.core.users.registry import DeclaredUser, RegistryChange
+from nodes.core.users.registry_log import RegistryChange
 from nodes.recovery.manifest import OUTBOX, Backup
 from nodes.recovery.options import RecoveryOptions
 from nodes.recovery.point_in_time.history import NoEarlierBackup

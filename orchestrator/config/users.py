@@ -6,7 +6,7 @@ from functools import cache
 
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.roles import Role
-from nodes.core.users.registry import DeclaredUser
+from nodes.core.users.changes import DeclaredUser
 from nodes.security.demo_passwords import DEMO_HASHES
 from nodes.security.passwords import verify_password
 from orchestrator.config.topology import ClusterConfig

@@ -28,8 +28,9 @@ from interbank.text_files import decode_file
 from nodes.common.errors import ConfigError, ConfigIssue
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
+from nodes.core.users.changes import DeclaredUser
 from nodes.core.users.merchants import parse_merchant, validate_merchant_name, validate_origin
-from nodes.core.users.registry import DeclaredUser, Merchant
+from nodes.core.users.registry import Merchant
 from nodes.security.passwords import validate_password_hash
 
 USERS_MAX = 200_000

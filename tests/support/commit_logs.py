@@ -17,7 +17,9 @@ from nodes.core.models import Contradiction, Reason
 from nodes.core.payment_requests import cancellation_of
 from nodes.core.roles import Scope
 from nodes.core.users.api_keys import ApiKey, KeyStatus
-from nodes.core.users.registry import RegistryChange, StoredPassword, new_user, stamp
+from nodes.core.users.changes import new_user, stamp
+from nodes.core.users.registry import StoredPassword
+from nodes.core.users.registry_log import RegistryChange
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.gateway_tables import CHAINED, UNCHAINED
 from nodes.storage.registry_change import store_registry_change

@@ -15,7 +15,7 @@ from nodes.core.heuristic import Resolution
 from nodes.core.history.hash_chain import ChainHead, HashChain, PeerCheckpoint
 from nodes.core.history.records import Recovery, encode_checkpoints
 from nodes.core.history.replay import RecoveryError
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.core.users.webhooks import Truncation
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.recovery.gateway import GatewayRecoveryResult

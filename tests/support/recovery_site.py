@@ -11,7 +11,7 @@ import pytest
 
 from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.recovery.options import RecoveryOptions
 from nodes.storage import SqliteDatabase
 from orchestrator.backup.keys import find_keys

@@ -30,7 +30,7 @@ from nodes.bank.roll_forward import OpeningAccounts, open_all_accounts
 from nodes.common.location import Location
 from nodes.common.waiting import poll
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.storage import database_at
 from orchestrator.admin.client import AdminClient
 from orchestrator.config.ports import reserve_port

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from nodes.core.roles import Role
+from nodes.core.users.changes import DeclaredUser, check_user, declaration_of, new_user, stamp
 from nodes.core.users.passkeys import Passkey
-from nodes.core.users.registry import DeclaredUser, check_user, declaration_of, new_user, stamp
 
 
 def declared(password_hash="hash", role=Role.CUSTOMER):

@@ -8,7 +8,7 @@ from stdnum import iban as iban_registry
 from interbank.names import normalize_iban
 from nodes.core.funding.sepa import SEPA_COUNTRIES
 from nodes.core.funding.top_up import HOLDER_MAX, normalize_line
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 
 _HOLDER_DIGITS_MAX = 9
 """With more digits, however they are spaced, a name could show the approver an IBAN that is not paid."""

@@ -21,7 +21,7 @@ from nodes.core.ledger import Account, Entry, Hold
 from nodes.core.models import Contradiction, Decision, IdempotencyKey, Outcome, Record
 from nodes.core.process_names import GATEWAY
 from nodes.core.settlement import Window
-from nodes.core.users.registry import RegistryChange, UserRow, retired_banks
+from nodes.core.users.registry_log import RegistryChange, UserRow, retired_banks
 
 RECORDS_LOST = "nothing: the gateway's records of it were lost"
 """The ``recorded`` text of a `Contradiction` that marks an attempt as needing a heuristic decision.

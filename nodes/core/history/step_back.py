@@ -18,17 +18,10 @@ from nodes.core.limits import UserLimits
 from nodes.core.roles import Role, Scope
 from nodes.core.users.activation import Activation
 from nodes.core.users.api_keys import ApiKey, KeyStatus
+from nodes.core.users.changes import lock
 from nodes.core.users.passkeys import Passkey
-from nodes.core.users.registry import (
-    NO_LIMITS,
-    ROLE_RANKS,
-    Declaration,
-    Merchant,
-    RegistryChange,
-    User,
-    UserAccount,
-    lock,
-)
+from nodes.core.users.registry import NO_LIMITS, ROLE_RANKS, Declaration, Merchant, User, UserAccount
+from nodes.core.users.registry_log import RegistryChange
 
 
 class Repair(StrEnum):

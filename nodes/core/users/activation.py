@@ -5,7 +5,7 @@ registry stores one hash over both, so neither secret can be tested without the 
 user's name, so that the gateway needs no index of tokens.
 
 A link is void once it has expired, a newer link has been issued, or the user's credentials, role or status have
-changed (`nodes.core.users.registry.stamp`). Using the link is such a change.
+changed (`nodes.core.users.changes.stamp`). Using the link is such a change.
 
 Sources: the OWASP Forgot Password Cheat Sheet, and Crockford's Base 32 for the code.
 """

@@ -3,7 +3,7 @@
 A key is active until it is revoked, expires or is invalidated. All three changes are permanent.
 
 Like a session, a key is invalidated when its user's password, role or status changes, and when the user adds their
-first passkey. The exception is `nodes.core.users.registry.lock`, which suspends the key until the user is enabled.
+first passkey. The exception is `nodes.core.users.changes.lock`, which suspends the key until the user is enabled.
 
 A stall's till is a key with the scope `Scope.TILL`. It replaces its pairing code, which is a short-lived key with
 the scope `Scope.PAIRING`.

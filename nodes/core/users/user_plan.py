@@ -15,14 +15,8 @@ from msgspec.structs import replace
 from interbank.money import format_amount
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
-from nodes.core.users.merchants import keep_float
-from nodes.core.users.registry import (
-    Declaration,
+from nodes.core.users.changes import (
     DeclaredUser,
-    Merchant,
-    RegistryError,
-    User,
-    UserAccount,
     check_user,
     declaration_of,
     describe_change,
@@ -31,6 +25,8 @@ from nodes.core.users.registry import (
     set_merchant,
     set_role,
 )
+from nodes.core.users.merchants import keep_float
+from nodes.core.users.registry import Declaration, Merchant, RegistryError, User, UserAccount
 
 _LABELS = {
     "role": "role",

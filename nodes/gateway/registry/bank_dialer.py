@@ -1,7 +1,7 @@
 """Connects to each admitted bank at its registered address, and keeps the connections running.
 
 A bank's certificate can remain valid for a year after the bank has left the cluster, so membership is determined
-by the registry (`nodes.core.users.registry.Bank`), not by certificates. If a bank has several replicas, its leader
+by the registry (`nodes.core.users.banks.Bank`), not by certificates. If a bank has several replicas, its leader
 registers its own address.
 """
 
@@ -17,7 +17,7 @@ from interbank.deadlines import deadlines
 from interbank.names import Identity, PeerKind
 from interbank.tls import Tls, dial, expected_server_name
 from nodes.common.tasks import cancel_all
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.banks.connection import BankConnection
 from nodes.gateway.engine import PaymentEngine
 from nodes.node import Term

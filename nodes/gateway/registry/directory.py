@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from interbank.names import fold_bank, normalize_bank, normalize_bic, normalize_iban, normalize_user
 from interbank.sanitize import quote
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.storage.registry_tables import RegistryReader
 
 

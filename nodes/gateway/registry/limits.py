@@ -13,7 +13,8 @@ from interbank.money import format_amount
 from interbank.v1 import operator_pb2 as pb
 from nodes.core.limits import CAP_WARNING, Limiter, UserLimits
 from nodes.core.roles import Role
-from nodes.core.users.registry import NO_LIMITS, Bank, User
+from nodes.core.users.banks import Bank
+from nodes.core.users.registry import NO_LIMITS, User
 from nodes.telemetry.warning_codes import WarningCode, add_warning
 
 _USERS_SHOWN = 5

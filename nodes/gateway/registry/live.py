@@ -14,21 +14,14 @@ from nodes.common.clock import clock
 from nodes.common.errors import RECOVER_GATEWAY
 from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import describe_change, stamp
 from nodes.core.users.display_names import DisplayName, has_left, refuse_merchant_names
 from nodes.core.users.mail import LinkSigner, Mail, address_for, is_obsolete, mails_after_change
 from nodes.core.users.merchants import MerchantNames, takes_new_name
 from nodes.core.users.providers import STAFF, Provider
-from nodes.core.users.registry import (
-    Bank,
-    Merchant,
-    RegistryChange,
-    RegistryError,
-    StoredPassword,
-    User,
-    describe_change,
-    identity_at,
-    stamp,
-)
+from nodes.core.users.registry import Merchant, RegistryError, StoredPassword, User, identity_at
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.rpc.context import Caller

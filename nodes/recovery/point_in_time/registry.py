@@ -10,14 +10,9 @@ from nodes.core.history.hash_chain import HashChain
 from nodes.core.history.replay import RecoveryError
 from nodes.core.history.step_back import Repair, list_repairs, reserve_name, take_settings_back, take_user_back
 from nodes.core.roles import Role
-from nodes.core.users.registry import (
-    DeclaredUser,
-    RegistryChange,
-    User,
-    declaration_of,
-    lock,
-    stamp,
-)
+from nodes.core.users.changes import DeclaredUser, declaration_of, lock, stamp
+from nodes.core.users.registry import User
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.batch import begin_epoch
 from nodes.gateway.services.member_banks.retirement import find_obligations
 from nodes.recovery.access import page_users

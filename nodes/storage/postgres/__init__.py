@@ -21,7 +21,8 @@ from nodes.common.location import PostgresLocation
 from nodes.core.history.hash_chain import ChainHead
 from nodes.core.history.records import BankRecords, GatewayRecords
 from nodes.core.process_names import GATEWAY
-from nodes.core.users.registry import User, current_users
+from nodes.core.users.registry import User
+from nodes.core.users.registry_log import current_users
 from nodes.storage.errors import CorruptDatabase, DatabaseError, DatabaseInUse
 from nodes.storage.interface import BankStore, Database, GatewayStore, Store
 from nodes.storage.kind_conditions import IS_NOT_OPEN

@@ -18,7 +18,8 @@ from interbank.deadlines import deadlines
 from interbank.v1 import access_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.common.errors import CommandError
-from nodes.core.users.registry import NO_LIMITS, DeclaredUser
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import NO_LIMITS
 from orchestrator.admin.client import AdminClient
 from orchestrator.admin.registry import demo_passwords
 from orchestrator.config.topology import ClusterConfig

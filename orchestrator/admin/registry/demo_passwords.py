@@ -10,7 +10,8 @@ from interbank.v1.admin_pb2 import ListUsersRequest, MatchUsersRequest
 from nodes.common.errors import CommandError, ConfigError
 from nodes.control.client import is_responding
 from nodes.core.process_names import GATEWAY
-from nodes.core.users.registry import DeclaredUser, digest_password
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import digest_password
 from nodes.security.demo_passwords import DEMO_HASHES
 from nodes.storage import database_at
 from orchestrator.config.safeguards import describe_exposure, refuse_test_settings, require_choices

@@ -36,7 +36,8 @@ from nodes.core.models import BY_OPERATOR, THE_BANK, Kind, Reason, RequestTerms,
 from nodes.core.payment_requests import SECRET_BYTES, approval_of, cancellation_of
 from nodes.core.roles import Role, Scope
 from nodes.core.users.api_keys import ApiKey
-from nodes.core.users.registry import DeclaredUser, Merchant, User, new_user
+from nodes.core.users.changes import DeclaredUser, new_user
+from nodes.core.users.registry import Merchant, User
 from orchestrator.lab.bench.history import DAY_US, NEEDLE_KEY, Batch
 from orchestrator.lab.bench.statements import Statements
 

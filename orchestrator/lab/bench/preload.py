@@ -34,7 +34,9 @@ from nodes.core.models import BY_GATEWAY, Decision, Kind, Outcome, Reason, Trans
 from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
-from nodes.core.users.registry import DeclaredUser, RegistryChange, StoredPassword, User, UserAccount
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import StoredPassword, User, UserAccount
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.batch import GatewayState, begin_epoch
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.gateway.logs.transaction_log import TransactionLog

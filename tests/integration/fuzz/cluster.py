@@ -74,7 +74,10 @@ from nodes.core.history.hash_chain import HashChain, genesis_head
 from nodes.core.models import Consent, Prepare, Transaction
 from nodes.core.roles import Role, Scope
 from nodes.core.users.api_keys import ApiKey
-from nodes.core.users.registry import Bank, DeclaredUser, Merchant, RegistryChange
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import Merchant
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.access import Access
 from nodes.gateway.auth import passwords
 from nodes.gateway.auth.devices import DeviceTokens

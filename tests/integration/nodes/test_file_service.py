@@ -10,7 +10,7 @@ import pytest
 from interbank import IdempotencyConflict, MandateTerms, PaymentOrder
 from interbank.names import PeerKind
 from interbank.v1 import feed_pb2, feed_pb2_grpc, file_pb2, file_pb2_grpc, payment_pb2, payment_pb2_grpc
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from tests.support.logs import read_lines
 from tests.support.running_nodes import DEADLINE_S, connect
 

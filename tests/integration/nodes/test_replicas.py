@@ -36,7 +36,7 @@ from interbank.v1.operator_pb2 import CreateSnapshotRequest
 from interbank.v1.settlement_pb2 import CloseWindowRequest, GetWindowRequest, SettleWindowRequest
 from nodes.audit.remote import download_ledger
 from nodes.core.limits import UserLimits
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.storage import database_at
 from orchestrator.admin.client import AdminClient
 from orchestrator.config.ports import reserve_port

@@ -14,7 +14,7 @@ from interbank.deadlines import deadlines
 from interbank.v1 import payment_pb2
 from interbank.v1 import settlement_pb2 as pb
 from interbank.v1.operator_pb2 import CreateSnapshotRequest, GetStatusRequest
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from orchestrator.admin.money.settlement import list_windows
 from tests.support.load import ROUTES, Load
 from tests.support.logs import read_lines

@@ -11,7 +11,7 @@ from interbank.tls import dial, load_tls
 from interbank.v1 import admin_pb2, bank_pb2, bank_pb2_grpc, payment_pb2, registry_pb2, registry_pb2_grpc
 from nodes.core.models import Reason, Vote, VoteKind
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.rpc.clock_service import describe_time
 from nodes.wire.codec import prepares_from_proto, votes_to_proto
 from orchestrator.config.ports import reserve_port

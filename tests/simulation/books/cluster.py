@@ -27,7 +27,7 @@ from nodes.bank.service import BankService
 from nodes.common.local_time import set_zone
 from nodes.common.scheduling import read_schedule
 from nodes.common.tasks import cancel_all
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.access import Access
 from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.passkeys import PasskeySettings

@@ -15,7 +15,9 @@ from nodes.bank import batch as bank_batch
 from nodes.core.coordinator import Request
 from nodes.core.models import DecisionMessage, Prepare, Reason, Transaction, Vote, VoteKind
 from nodes.core.roles import Role
-from nodes.core.users.registry import DeclaredUser, RegistryChange, StoredPassword, new_user
+from nodes.core.users.changes import DeclaredUser, new_user
+from nodes.core.users.registry import StoredPassword
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway import batch as gateway_batch
 from nodes.storage.gateway_changes import GatewayChanges, Session, SessionChanges
 from nodes.storage.registry_change import store_registry_change

@@ -23,7 +23,8 @@ from nodes.core import ledger, participant
 from nodes.core.history.hash_chain import HashChain
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
-from nodes.core.users import registry
+from nodes.core.users.banks import Bank as AdmittedBank
+from nodes.core.users.changes import DeclaredUser
 from nodes.gateway import batch as gateway_batch
 from nodes.gateway import engine
 from nodes.gateway.banks import handshake, stream
@@ -91,14 +92,11 @@ def _make_bank_image(name: str, *, has_accounts: bool = True) -> bytes:
 def _make_registry_image(opening_minor: int) -> bytes:
     """Return a gateway's disk with the registry from which a rebuilt ledger takes its opening balances."""
     disk = Disk(_IMAGES[GATEWAY])
-    users = [
-        registry.DeclaredUser(user, Role.CUSTOMER, "no salt", accounts={RECOVERING: opening_minor})
-        for user in USERS
-    ]
+    users = [DeclaredUser(user, Role.CUSTOMER, "no salt", accounts={RECOVERING: opening_minor}) for user in USERS]
     chain = HashChain(read_head(disk))
     if opening_minor:  # No decision has opened these accounts, so only a checkpoint shows that they exist.
         chain.add_checkpoint(RECOVERING, read_head(Disk(_IMAGES[RECOVERING])))
-    finish(seed_registry(open_store(GATEWAY, disk), users, map(registry.Bank, BANKS), chain))
+    finish(seed_registry(open_store(GATEWAY, disk), users, map(AdmittedBank, BANKS), chain))
     return disk.connection.serialize("main")
 
 

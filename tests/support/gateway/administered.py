@@ -11,7 +11,8 @@ from interbank.v1 import admin_pb2 as pb
 from nodes.common.clock import clock as wall_clock
 from nodes.common.tasks import cancel_all
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank, DeclaredUser
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import DeclaredUser
 from nodes.gateway.access import Access
 from nodes.gateway.auth.devices import DeviceTokens
 from nodes.gateway.auth.passkeys import PasskeySettings

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 from interbank.v1 import bank_pb2
 from nodes.core.coordinator import Request
 from nodes.core.models import Decision, Outcome, Reason, Vote, VoteKind
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.wire.codec import votes_to_proto
 from tests.support.gateway.administered import entry
 from tests.support.gateway.engine import store_decisions

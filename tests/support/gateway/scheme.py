@@ -14,7 +14,7 @@ from interbank.v1 import settlement_pb2
 from nodes.common.clock import clock
 from nodes.common.local_time import set_zone
 from nodes.core.models import BY_OPERATOR, Consent, Kind, Transaction
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.services.bank_desk.service import MemberBankService
 from nodes.gateway.services.settlement.service import SettlementService
 from nodes.rpc.calls import find_method

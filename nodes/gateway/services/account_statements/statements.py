@@ -22,7 +22,7 @@ from interbank.v1 import bank_pb2
 from interbank.v1 import feed_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.models import Decision
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.directory import AccountDetails, describe_accounts

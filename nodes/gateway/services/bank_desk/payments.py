@@ -17,7 +17,7 @@ from nodes.bank_history.queries import reason_for_bank, took_part
 from nodes.core.kinds import CUSTOMER_TRANSFERS, INHERITING, LISTED
 from nodes.core.models import BY_OPERATOR, Decision, Kind
 from nodes.core.settlement import Window, accounts_as_paid
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.core.validation import format_payment_id
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine

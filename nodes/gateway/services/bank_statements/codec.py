@@ -18,7 +18,7 @@ from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.statement_parts import Part, Statement
 from nodes.core.closed_loop.statement_refusals import CorrectionOrder
 from nodes.core.funding.top_up import find_references
-from nodes.core.users.registry import RegistryChange
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.rpc.errors import InvalidArgument
 

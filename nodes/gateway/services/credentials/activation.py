@@ -13,8 +13,9 @@ from nodes.common.clock import clock
 from nodes.common.scheduling.rate_limits import source_of
 from nodes.core.roles import Role
 from nodes.core.users.activation import RANDOM_BYTES, Activation, claimed_user, needs_code, new_link
+from nodes.core.users.changes import activate
 from nodes.core.users.mail import MailKind, mailed_kind, parse_language
-from nodes.core.users.registry import RegistryError, User, activate
+from nodes.core.users.registry import RegistryError, User
 from nodes.gateway.access import Access
 from nodes.gateway.auth.session_scope import SessionScope
 from nodes.gateway.batch import GatewayState

@@ -19,7 +19,8 @@ from nodes.common.clock import clock
 from nodes.core import mandates
 from nodes.core.models import BY_OPERATOR, Decision, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_requests import cancellation_of
-from nodes.core.users.registry import User, lock
+from nodes.core.users.changes import lock
+from nodes.core.users.registry import User
 from nodes.gateway.auth.authenticator import Authenticator
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine

@@ -1,1 +1,1 @@
-"""The banks that take part: their declaration (`codec`), their `registration` and their `retirement`."""
+"""The banks that take part: their `settings` and `codec`, their `registration` and their `retirement`."""

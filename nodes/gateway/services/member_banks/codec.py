@@ -7,6 +7,7 @@ from interbank.names import BANK_NAME_RULE, is_address_list, is_bank_name, norma
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.funding import top_up
 from nodes.core.funding.sepa import PAIN_VERSIONS, PAYOUTS_PER_RUN, PAYOUTS_PER_RUN_MAX
+from nodes.core.users.banks import Bank
 from nodes.core.users.providers import (
     DEFAULT_CLAIM,
     DISCOVERY_RULE,
@@ -24,7 +25,6 @@ from nodes.core.users.providers import (
     is_scope,
     is_secret,
 )
-from nodes.core.users.registry import Bank
 from nodes.gateway.fields import check_field, parse_amount, parse_field
 from nodes.rpc.errors import invalid_fields
 

@@ -21,7 +21,7 @@ from nodes.core import mandates
 from nodes.core.models import BY_OPERATOR, IdempotencyKey, Kind, Transaction
 from nodes.core.payment_recalls import ANSWER_US, WAITING
 from nodes.core.payment_requests import cancellation_of
-from nodes.core.users.registry import retire_bank
+from nodes.core.users.registry_log import retire_bank
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine, RunQuery

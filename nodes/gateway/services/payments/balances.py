@@ -8,7 +8,7 @@ from interbank.names import fold_bank
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.funding.top_up import reference_of
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine

@@ -13,16 +13,9 @@ from interbank.v1 import access_pb2, proposal_pb2
 from interbank.v1 import admin_pb2 as pb
 from nodes.core.mandates import format_mandate_id
 from nodes.core.roles import Role
+from nodes.core.users.changes import loses_mailed_login, set_disabled
 from nodes.core.users.mail import address_in, is_ordinary_member
-from nodes.core.users.registry import (
-    NO_LIMITS,
-    Merchant,
-    RegistryError,
-    Task,
-    User,
-    loses_mailed_login,
-    set_disabled,
-)
+from nodes.core.users.registry import NO_LIMITS, Merchant, RegistryError, Task, User
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_name, parse_reason
@@ -224,8 +217,9 @@ async def _describe_new_user(request: pb.AddUserRequest, scope: Scope) -> Descri
     title = f"Add the {kind} {name}"
     if request.float_minor:
         amount = format_money(request.float_minor, currency)
-        details.insert(-1, ("Float", f"{amount} is deposited. The cashier can spend the money immediately."))
+        details.append(("Float", f"{amount} is deposited. The cashier can spend the money immediately."))
         title += f", and deposit a float of {amount}"
+    details.append(("Reason", parse_reason(request.reason)))
     return Description(title, details, known, _invitation(request, role))
 
 
@@ -288,17 +282,18 @@ async def _describe_user_change(request: pb.ChangeUserRequest, scope: Scope) -> 
     details += await _describe_debt(request, user, scope.engine, currency)
     details += await _describe_new_contact(request, user, scope.engine)
     details += [*mail_details, *_describe_common_fields(request, user, currency)]
-    subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:-1])) or "nothing"
+    subjects = ", ".join(dict.fromkeys(label.lower() for label, _ in details[1:])) or "nothing"
     if request.is_disabled or request.HasField("role") or request.HasField("subject"):
         effect = "The user's sessions and API keys are revoked, and the user's webhook endpoints are suspended."
-        details.insert(-1, ("Side effects", effect))
-    details[-1:-1] = warn(_warn_of_merchant_change(request, user))
+        details.append(("Side effects", effect))
+    details += warn(_warn_of_merchant_change(request, user))
     if request.HasField("is_disabled") and not request.is_disabled:
-        details[-1:-1] = await _warn_of_departure(user, scope.engine)
-    details[-1:-1] = await _warn_of_ceilings(user.name, request, scope)
+        details += await _warn_of_departure(user, scope.engine)
+    details += await _warn_of_ceilings(user.name, request, scope)
     if user.role == Role.CUSTOMER and request.HasField("role") and Role(request.role) != user.role:
-        details.insert(-1, ("Promotion", "The user's password and passkeys are removed."))
+        details.append(("Promotion", "The user's password and passkeys are removed."))
     title = f"Change the {user.role.name.lower()} {user.name}: {subjects}"
+    details.append(("Reason", parse_reason(request.reason)))
     return Description(title, details, user, _invitation(request, request.role or user.role))
 
 
@@ -392,7 +387,7 @@ def _describe_subject(subject: str) -> Detail:
 
 
 def _describe_common_fields(request: Granting, user: User | None, currency: str) -> Iterator[Detail]:
-    """Describe the accounts, the limits and the merchant, and last the reason."""
+    """Describe the accounts, the limits and the merchant."""
 
     def format_limit(minor: int | None) -> str:
         return "the default, if any" if minor is None else format_money(minor, currency)
@@ -423,7 +418,6 @@ def _describe_common_fields(request: Granting, user: User | None, currency: str)
             size = format_money(request.merchant.float_minor, currency)
             yield "Size of the float", f"{size}. No money moves, and the drawer shows this size minus the balance."
         yield "Merchant sites", f"Payers can be sent back to {', '.join(request.merchant.origins) or 'no site'}"
-    yield "Reason", parse_reason(request.reason)
 
 
 async def _describe_member(name: str, state: GatewayState) -> list[Detail]:

@@ -12,16 +12,22 @@ from nodes.common.clock import clock
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
 from nodes.core.users import display_names, mail
+from nodes.core.users.changes import DeclaredUser
 from nodes.core.users.merchants import parse_merchant
 from nodes.core.users.providers import IDENTIFIER_RULE, is_identifier
-from nodes.core.users.registry import NO_LIMITS, OPTIONAL_FIELDS, DeclaredUser, Merchant, User, UserAccount
-from nodes.gateway.fields import check_field, parse_amount, parse_field
+from nodes.core.users.registry import NO_LIMITS, OPTIONAL_FIELDS, Merchant, User, UserAccount
+from nodes.gateway.fields import check_field, parse_actor, parse_amount, parse_field, parse_reason
+from nodes.gateway.registry.idempotency import KeyedRequest
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.credentials.codec import merchant_to_proto, passkey_to_proto
+from nodes.gateway.services.payments.submitter import actor_of
+from nodes.rpc.context import current_caller
 from nodes.rpc.errors import invalid_fields
 from nodes.security.passwords import validate_password_hash
 
 USERS_PAGE = 500
+LAST_NAME = "~"
+"""A string that sorts after every valid user name."""
 
 
 def parse_display_name(text: str) -> str:
@@ -206,3 +212,8 @@ def add_mail_state(message: pb.User, user: User, mails: Sequence[mail.Mail], reg
         message.mail_state = pb.MAIL_STATE_QUALIFIES
     if mail.is_invited_by_mail(user):
         message.link_expires_at.FromMicroseconds(mail.expiry_us(invitation, user, now_us))
+
+
+def parse_why(request: KeyedRequest | pb.OffboardUsersRequest | pb.ImportUsersRequest) -> tuple[str, str]:
+    """Return the actor and the reason."""
+    return parse_actor(actor_of(current_caller(), request.actor)), parse_reason(request.reason)

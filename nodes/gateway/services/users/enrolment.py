@@ -14,7 +14,8 @@ from interbank.v1 import customer_pb2 as pb
 from interbank.v1 import customer_pb2_grpc
 from nodes.common.scheduling.rate_limits import LeakyBuckets
 from nodes.core.users import enrolment
-from nodes.core.users.registry import RegistryError, User, check_subjects, identity_at
+from nodes.core.users.changes import check_subjects
+from nodes.core.users.registry import RegistryError, User, identity_at
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine

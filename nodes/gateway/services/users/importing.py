@@ -33,11 +33,12 @@ from nodes.common.clock import clock
 from nodes.core.funding.batches import shorten
 from nodes.core.list_limits import MEMBERS_MAX
 from nodes.core.roles import Role
+from nodes.core.users.changes import DeclaredUser, new_user
 from nodes.core.users.display_names import CONTACT_SEPARATOR, DisplayName, has_left, refuse_merchant_names
 from nodes.core.users.enrolment import NAMES_MAX
 from nodes.core.users.mail import Mail, MailKind, address_in, expiry_us, is_invited_by_mail
 from nodes.core.users.merchants import MerchantNames
-from nodes.core.users.registry import DeclaredUser, RegistryError, User, UserAccount, new_user
+from nodes.core.users.registry import RegistryError, User, UserAccount
 from nodes.gateway.access import Access
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState

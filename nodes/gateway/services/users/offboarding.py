@@ -26,7 +26,7 @@ from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDest
 from nodes.core.funding.batches import PASSING_REASONS, Row
 from nodes.core.models import BY_OPERATOR, THE_BANK, Decision, Kind, Transaction
 from nodes.core.roles import Role
-from nodes.core.users import registry as rules
+from nodes.core.users import changes as rules
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState

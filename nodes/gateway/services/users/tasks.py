@@ -19,7 +19,7 @@ from interbank.v1 import admin_pb2 as pb
 from interbank.v1.activation_pb2 import ActivationLink
 from nodes.core.funding.batches import Row
 from nodes.core.models import Kind
-from nodes.core.users import registry as rules
+from nodes.core.users import changes as rules
 from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState

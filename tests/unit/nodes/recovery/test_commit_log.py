@@ -11,7 +11,7 @@ from interbank.blocking import run_without_loop
 from interbank.v1.operator_pb2 import GetStatusResponse
 from nodes.common.errors import ConfigError
 from nodes.common.location import LogLocation
-from nodes.core.users.registry import new_user
+from nodes.core.users.changes import new_user
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.storage import commit_log
 from nodes.storage.gateway_changes import ProposalRow, RowChange, Session, SessionChanges

@@ -21,23 +21,13 @@ from nodes.core.roles import Role, Scope
 from nodes.core.settlement import Debt
 from nodes.core.users.activation import Activation
 from nodes.core.users.api_keys import ApiKey, KeyStatus
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import activate, import_user, lock, new_user, secure, stamp
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.enrolment import enrol, relink
 from nodes.core.users.providers import STAFF
-from nodes.core.users.registry import (
-    Bank,
-    Merchant,
-    ProviderIdentity,
-    RegistryChange,
-    StoredPassword,
-    activate,
-    digest_password,
-    import_user,
-    lock,
-    new_user,
-    secure,
-    stamp,
-)
+from nodes.core.users.registry import Merchant, ProviderIdentity, StoredPassword, digest_password
+from nodes.core.users.registry_log import RegistryChange
 from nodes.core.users.user_plan import plan_overwrite
 from nodes.core.users.webhooks import Endpoint
 from nodes.core.validation import format_payment_id

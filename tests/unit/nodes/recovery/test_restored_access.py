@@ -14,7 +14,7 @@ from nodes.common.errors import CommandError
 from nodes.core.mandates import revocation_of
 from nodes.core.models import Kind
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.credentials.activation import ActivationService
 from nodes.recovery.access import end_sessions

@@ -33,7 +33,9 @@ from nodes.core.mandates import end_key, revocation_of
 from nodes.core.models import BY_OPERATOR, Kind
 from nodes.core.roles import Role
 from nodes.core.users.activation import claimed_user
-from nodes.core.users.registry import NO_LIMITS, Bank, DeclaredUser, User
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import NO_LIMITS, User
 from nodes.gateway.auth.passkeys import PasskeyRequired
 from nodes.gateway.registry.opening import opening_of, with_opening_id
 from nodes.gateway.services.credentials.revocations import lock_user as lock
@@ -92,9 +94,9 @@ class Campus:
         monkeypatch.setattr("nodes.gateway.auth.passwords.hash_password", lambda text, *_: hash_cheaply(text))
         monkeypatch.setattr("nodes.gateway.auth.passwords.validate_new_password", lambda *_: None)
         monkeypatch.setattr(
-            "nodes.gateway.services.users.service.AdminService._find_account", AsyncMock(return_value="")
+            "nodes.gateway.services.users.new_accounts.NewAccounts.find_taken", AsyncMock(return_value="")
         )
-        monkeypatch.setattr("nodes.gateway.services.users.service.AdminService._require_openable", AsyncMock())
+        monkeypatch.setattr("nodes.gateway.services.users.new_accounts.NewAccounts.require_openable", AsyncMock())
         monkeypatch.setattr("orchestrator.backup.recover_cluster.read_users", lambda _: [*self.file.values()])
         self.passwords, self.devices, self.keys, self.links = {}, {}, [], []
         self.users, self.mandates, self.authorizations = [], [], []

@@ -36,18 +36,12 @@ from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import Window
 from nodes.core.totals import Flow, Totals
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import DeclaredUser, new_user
 from nodes.core.users.display_names import DisplayName
 from nodes.core.users.enrolment import enrol
-from nodes.core.users.registry import (
-    Bank,
-    DeclaredUser,
-    Fingerprint,
-    Merchant,
-    ProviderIdentity,
-    RegistryChange,
-    StoredPassword,
-    new_user,
-)
+from nodes.core.users.registry import Fingerprint, Merchant, ProviderIdentity, StoredPassword
+from nodes.core.users.registry_log import RegistryChange
 from nodes.storage import database_at, turnover
 from nodes.storage.copy import copy_bank, copy_gateway, current_totals
 from nodes.storage.errors import DatabaseError, DatabaseInUse, NotInChain, TamperDetected

@@ -5,7 +5,8 @@ import pytest
 from nodes.core.history.hash_chain import HashChain
 from nodes.core.models import Kind, Outcome
 from nodes.core.roles import Role
-from nodes.core.users.registry import RegistryChange, User, UserAccount
+from nodes.core.users.registry import User, UserAccount
+from nodes.core.users.registry_log import RegistryChange
 from nodes.storage import database_at
 from nodes.storage.derived_check import FIRST_PAGE, check_derived_page
 from nodes.storage.registry_change import store_registry_change

@@ -14,7 +14,10 @@ from interbank import Outbox, PaymentOrder, new_payment_id
 from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.common.lock import cluster_lock, file_lock
-from nodes.core.users.registry import Bank, RegistryChange, StoredPassword, remove
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import remove
+from nodes.core.users.registry import StoredPassword
+from nodes.core.users.registry_log import RegistryChange
 from nodes.core.users.user_plan import plan_additions
 from nodes.gateway.logs.commit_log import CommitLog
 from nodes.security.trust_record import encode_trust_record

@@ -360,7 +360,7 @@ async def test_an_interrupted_import_can_be_completed_with_another_reason(operat
 
 
 async def test_each_member_gets_their_own_name_and_bank_and_is_listed_on_some_page(operator, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.services.users.service.USERS_PAGE", 1)
+    monkeypatch.setattr("nodes.gateway.services.users.listing.USERS_PAGE", 1)
     await operator.run("name,bank,display_name\nm1,HDFC,Ann Li\nm2,ICICI,Bo Wu\nm3,HDFC,\nzoe,HDFC,\n")
     listed = (await operator.invoke("ls m"))["users"]
     assert [(row["name"], row["banks"], row["display_name"], row["status"]) for row in listed] == [

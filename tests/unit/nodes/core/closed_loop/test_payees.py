@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.closed_loop.payees import PayeeError, PayeeFault, parse_payee
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 
 OWN, OTHER_BANKS, GERMAN = "DE89370400440532013000", "AT611904300234573201", "DE02120300000000202051"
 TURKISH = "TR330006100519786457841326"

@@ -6,7 +6,7 @@ from stdnum import iso11649
 from stdnum.iso7064 import mod_97_10
 
 from nodes.core.funding.top_up import find_references, guess_references, reference_of
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 
 ANNA, BEN = "RF47238849030000", "RF08696711341187"
 GROUPED = iso11649.format(ANNA)

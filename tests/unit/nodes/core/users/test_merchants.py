@@ -5,8 +5,10 @@ import re
 import pytest
 
 from nodes.core.roles import Role
+from nodes.core.users.changes import DeclaredUser, import_user, stamp
 from nodes.core.users.merchants import parse_merchant
-from nodes.core.users.registry import DeclaredUser, Merchant, import_user, stamp, user_rows
+from nodes.core.users.registry import Merchant
+from nodes.core.users.registry_log import user_rows
 
 SHOP = Merchant("Shop", ("https://shop.example", "https://old.example"))
 

@@ -4,15 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.roles import Role
-from nodes.core.users.registry import (
-    DeclaredUser,
-    RegistryError,
-    User,
-    check_user,
-    secure,
-    stamp,
-    user_rows,
-)
+from nodes.core.users.changes import DeclaredUser, check_user, secure, stamp
+from nodes.core.users.registry import RegistryError, User
+from nodes.core.users.registry_log import user_rows
 from nodes.core.users.user_plan import plan_overwrite
 from tests.support.user_records import WITH_BOTH, WITH_PASSWORD, WITH_PHONE, changed
 

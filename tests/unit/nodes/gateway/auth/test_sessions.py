@@ -16,7 +16,7 @@ from msgspec import structs
 
 from nodes.common.tasks import cancel_all
 from nodes.core.roles import Role
-from nodes.core.users.registry import DeclaredUser
+from nodes.core.users.changes import DeclaredUser
 from nodes.gateway.access import Access
 from nodes.gateway.auth import passwords, sessions
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE

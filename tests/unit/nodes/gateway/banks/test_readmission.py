@@ -16,7 +16,7 @@ from nodes.core.history.hash_chain import ChainHead
 from nodes.core.history.records import REBUILD_ORDERED
 from nodes.core.models import BY_OPERATOR, THE_BANK, AttemptKey, Consent, Kind, Transaction
 from nodes.core.settlement import Clearing, clearing_of
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.core.validation import ProtocolError
 from nodes.gateway.banks.handshake import DivergenceCheck
 from nodes.gateway.banks.readmission import (

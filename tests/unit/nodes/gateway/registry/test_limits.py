@@ -12,7 +12,8 @@ from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.limits import UserLimits
 from nodes.core.models import Consent, Reason
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank, User
+from nodes.core.users.banks import Bank
+from nodes.core.users.registry import User
 from nodes.gateway.batch import Begin, Voted, begin_epoch
 from nodes.gateway.registry.limits import ConfiguredLimits
 from tests.support.every_kind import authorization, close, new_id, payment, settle

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from interbank.deadlines import deadlines
 from nodes.core.roles import Role
 from nodes.core.users.passkeys import Passkey
-from nodes.core.users.registry import RegistryChange
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.registry import people
 from nodes.storage.registry_change import store_registry_change
 

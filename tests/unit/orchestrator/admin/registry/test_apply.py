@@ -57,7 +57,7 @@ async def apply(administered, tmp_path, monkeypatch):
     client = FakeAdmin(ApplyUsers=apply_users, ApplyBanks=lambda request: call("ApplyBanks", request))
     monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(client))
     monkeypatch.setattr(declared_users, "_PAGE_USERS", 2)
-    monkeypatch.setattr("nodes.gateway.services.users.service.USERS_PAGE", 2)
+    monkeypatch.setattr("nodes.gateway.services.users.users_file.USERS_PAGE", 2)
     (tmp_path / "cluster.yaml").write_text("banks: {HDFC: {address: localhost:1001}}")
     await administered.start()
     assert await apply(NAMES[::-1]) == dict.fromkeys(NAMES, "created") | {"HDFC": "admitted"}

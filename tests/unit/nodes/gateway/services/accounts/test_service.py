@@ -60,7 +60,7 @@ async def test_pages_list_every_account_once_and_name_the_banks_that_are_unavail
 
 
 async def test_a_new_user_cannot_take_a_name_from_any_page_of_a_banks_accounts(services, monkeypatch):
-    monkeypatch.setattr("nodes.gateway.services.users.service._ACCOUNTS_PAGE", 1)
+    monkeypatch.setattr("nodes.gateway.services.users.new_accounts._ACCOUNTS_PAGE", 1)
     bank = services.gateway.engine.banks.connections["ICICI"]
     bank.balances = [{"account": "carol@ICICI"}, {"account": "frank@ICICI"}]
     assert await refusal(services.gateway.add("frank", accounts=[{"bank": "HDFC"}])) == "FAILED_PRECONDITION"

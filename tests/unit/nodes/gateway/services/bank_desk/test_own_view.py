@@ -13,7 +13,8 @@ from interbank.v1 import member_bank_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.history.step_back import take_settings_back
 from nodes.core.short_references import short_reference
-from nodes.core.users.registry import Bank, RegistryChange
+from nodes.core.users.banks import Bank
+from nodes.core.users.registry_log import RegistryChange
 from nodes.core.users.webhooks import Truncation
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound
 from nodes.storage.gateway_tables import save_truncations

@@ -3,7 +3,7 @@
 import pytest
 
 from nodes.core.funding.top_up import reference_of
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.rpc.errors import InvalidArgument
 from tests.support.gateway.administered import BANKS
 from tests.support.registry import banks_request

@@ -7,7 +7,8 @@ import pytest
 
 from nodes.common.clock import clock
 from nodes.core.roles import Role
-from nodes.core.users import registry as rules
+from nodes.core.users import changes as rules
+from nodes.core.users.registry import ProviderIdentity, User
 from nodes.gateway.services.credentials.revocations import Revoker
 from nodes.rpc.errors import NotFound, Unauthenticated
 from tests.support.authenticator import Authenticator
@@ -199,9 +200,7 @@ async def test_a_promotion_leaves_only_a_password_that_comes_with_it(links, has_
 
 
 def test_a_promotion_removes_the_subject_that_an_operator_may_have_chosen():
-    auditor = rules.User(
-        "nina", Role.AUDITOR, "", "", identity=rules.ProviderIdentity("staff", "issuer", "olga-2")
-    )
+    auditor = User("nina", Role.AUDITOR, "", "", identity=ProviderIdentity("staff", "issuer", "olga-2"))
     assert rules.set_role(auditor, Role.AUDITOR).identity
     assert not rules.set_role(auditor, Role.OPERATOR).identity
 

@@ -10,7 +10,7 @@ from interbank.v1 import proposal_pb2 as pb
 from nodes.core.models import Reason
 from nodes.core.users.activation import Activation
 from nodes.core.users.api_keys import ApiKey, KeyStatus
-from nodes.core.users.registry import lock, secure, set_disabled, stamp
+from nodes.core.users.changes import lock, secure, set_disabled, stamp
 from nodes.rpc.errors import InvalidArgument, NotFound, Unauthenticated
 from tests.support.gateway.administered import hash_cheaply
 from tests.support.gateway.api_keys import Keys

@@ -25,7 +25,8 @@ from interbank.v1 import feed_pb2 as pb
 from interbank.v1.payment_pb2 import Balance
 from nodes.common.clock import clock
 from nodes.core.models import BY_OPERATOR, Decision, Kind, Outcome, Reason, Transaction
-from nodes.core.users.registry import Bank, Merchant
+from nodes.core.users.banks import Bank
+from nodes.core.users.registry import Merchant
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.account_statements import statements
 from nodes.gateway.services.events.service import FeedService

@@ -11,7 +11,7 @@ from nodes.common.clock import clock
 from nodes.core.coordinator import BankUnknown
 from nodes.core.follow_ons import void_of
 from nodes.core.models import BY_OPERATOR, Consent, Kind, Reason, Transaction, Vote, VoteKind
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.batch import Voted, close_window
 from nodes.rpc.errors import NotFound, PermissionDenied, Unauthenticated
 from tests.support.gateway.administered import BANKS

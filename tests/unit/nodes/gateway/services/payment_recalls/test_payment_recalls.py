@@ -21,7 +21,7 @@ from nodes.core.follow_ons import refund_of
 from nodes.core.models import BY_OPERATOR, THE_BANK, Consent, Kind, Reason, Transaction
 from nodes.core.payment_recalls import ANSWER_US, PER_PAYMENT_MAX, RecallReason, recall_id_of, recallable_until_us
 from nodes.core.payment_recalls import RecallState as State
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.services.payment_recalls.service import PaymentRecallService
 from nodes.rpc.context import set_caller
 from nodes.rpc.errors import FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unavailable

@@ -10,7 +10,7 @@ import pytest
 
 from interbank.file_registration import file_payment_id
 from interbank.v1.file_pb2 import ResolveAccountsRequest
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.services.payments.files import FileService
 from nodes.rpc.errors import RpcError
 from tests.support.gateway.administered import BANKS, entry

@@ -8,7 +8,7 @@ from interbank.v1 import admin_pb2, proposal_pb2
 from interbank.v1 import payout_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.closed_loop.payouts import LeftOut, Payout
-from nodes.core.users.registry import Bank
+from nodes.core.users.banks import Bank
 from nodes.gateway.auth.login_limiter import PER_USER_AND_SOURCE
 from nodes.gateway.services.payouts.destinations import Destinations
 from nodes.gateway.services.payouts.erasure import erase_due

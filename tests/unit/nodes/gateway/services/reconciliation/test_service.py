@@ -24,7 +24,8 @@ from nodes.core.funding.payout_ids import first_payment_id, new_payout_id
 from nodes.core.funding.write_offs import first_write_off_id
 from nodes.core.models import BY_OPERATOR, LOST_MEMO, THE_BANK, Consent, Kind, Transaction
 from nodes.core.settlement import Debt
-from nodes.core.users.registry import Bank, RegistryChange
+from nodes.core.users.banks import Bank
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import close_window, store_window
 from nodes.gateway.services.bank_statements.erasure import erase_debit_texts

@@ -15,7 +15,9 @@ from interbank.v1.bank_pb2 import GetBalancesResponse
 from nodes.core.follow_ons import capture_of, refund_of
 from nodes.core.models import Kind
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank, DeclaredUser, Merchant
+from nodes.core.users.banks import Bank
+from nodes.core.users.changes import DeclaredUser
+from nodes.core.users.registry import Merchant
 from nodes.gateway.services.settlement import accounts as window_accounts
 from nodes.recovery.rules import recover_windows
 from nodes.rpc.errors import InvalidArgument, NotFound, Unavailable

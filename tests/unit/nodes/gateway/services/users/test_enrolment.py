@@ -12,7 +12,7 @@ from nodes.core.follow_ons import capture_of, refund_of, void_of
 from nodes.core.models import BY_OPERATOR, Consent, Decision, Kind, Outcome, Reason, Transaction
 from nodes.core.roles import Role
 from nodes.core.users import enrolment
-from nodes.core.users.registry import check_users
+from nodes.core.users.registry_log import check_users
 from nodes.gateway.services.payments.balances import read_accounts
 from nodes.rpc.errors import (
     FailedPrecondition,

@@ -28,7 +28,8 @@ from nodes.core.funding.batches import Row
 from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.ledger import AccountStatus
 from nodes.core.models import Kind, Reason, Vote, VoteKind
-from nodes.core.users.registry import RegistryChange, lock
+from nodes.core.users.changes import lock
+from nodes.core.users.registry_log import RegistryChange
 from nodes.gateway.registry.idempotency import check_key
 from nodes.gateway.services.bulk_funding.funder import Funder
 from nodes.gateway.services.payouts.erasure import adopt_claims, erase_due

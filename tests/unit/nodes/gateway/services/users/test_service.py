@@ -4,12 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from interbank.v1 import operator_pb2
+from interbank.v1 import admin_pb2, operator_pb2
 from interbank.v1.admin_pb2 import APPLY_MODE_OVERWRITE, APPLY_MODE_UNSPECIFIED
 from nodes.core.limits import UserLimits
 from nodes.core.roles import Role
-from nodes.core.users.registry import Bank, Merchant, StoredPassword, digest_password
-from nodes.gateway.services.users import service as admin
+from nodes.core.users.banks import Bank
+from nodes.core.users.registry import Merchant, StoredPassword, digest_password
+from nodes.gateway.services.users import listing, users_file
 from nodes.rpc.errors import Aborted, FailedPrecondition, InvalidArgument, NotFound, Unauthenticated, Unavailable
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_tables import RegistryWrites
@@ -273,10 +274,10 @@ async def test_ending_the_sessions_leaves_the_user_enabled(gateway):
 async def test_users_are_listed_by_prefix_and_in_pages(gateway, monkeypatch):
     for name in ("al", "akz", "al-x", "am"):
         await gateway.add(name)
-    monkeypatch.setattr(admin, "USERS_PAGE", 2)
-    first = await gateway.call("ListUsers", admin.pb.ListUsersRequest(prefix="AL", page_size=9))
+    monkeypatch.setattr(listing, "USERS_PAGE", 2)
+    first = await gateway.call("ListUsers", admin_pb2.ListUsersRequest(prefix="AL", page_size=9))
     last = await gateway.call(
-        "ListUsers", admin.pb.ListUsersRequest(prefix="al", page_token=first.next_page_token)
+        "ListUsers", admin_pb2.ListUsersRequest(prefix="al", page_token=first.next_page_token)
     )
     assert [[each.name for each in page.users] for page in (first, last)] == [["al", "al-x"], ["alice"]]
     assert not last.next_page_token
@@ -430,7 +431,7 @@ async def test_a_new_user_gets_every_field_and_a_later_change_keeps_the_others(g
 async def test_a_file_removes_more_users_than_one_page_examines(gateway, monkeypatch):
     zed = entry("zed")
     await gateway.apply([ALICE, BOB, entry("carol"), entry("dan"), zed])
-    monkeypatch.setattr(admin, "USERS_PAGE", 1)
+    monkeypatch.setattr(users_file, "USERS_PAGE", 1)
     pages = [await gateway.apply_page([zed])]
     while after := pages[-1].next_after:
         pages.append(await gateway.apply_page([zed], after=after))
@@ -443,7 +444,7 @@ async def test_a_user_matches_only_with_the_own_password_and_without_pending_acc
     candidates = [
         {"name": name, "password_digest": digest_password(ALICE.password_hash)} for name in ("alice", "bob")
     ]
-    [user] = (await gateway.call("MatchUsers", admin.pb.MatchUsersRequest(candidates=candidates))).users
+    [user] = (await gateway.call("MatchUsers", admin_pb2.MatchUsersRequest(candidates=candidates))).users
     assert (user.name, user.banks, user.is_disabled) == ("alice", ["HDFC"], True)
 
 
