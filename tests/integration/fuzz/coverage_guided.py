@@ -5,13 +5,19 @@ further. A finding ends its target, and leaves the input in a file ``crash-...``
 """
 
 import asyncio
+import builtins
 import random
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from types import MappingProxyType
 
 import atheris
+
+# atheris has no build for Python 3.15 yet, so these stand in for its two new built-ins.
+builtins.frozendict = lambda items=(): MappingProxyType(dict(items))
+builtins.sentinel = lambda name: object()
 
 with atheris.instrument_imports(include=["interbank", "nodes", "orchestrator"]):
     from tests.integration.fuzz.targets import RpcTarget, all_targets
@@ -50,7 +56,7 @@ def main() -> int:
     failed = []
     for name in names:
         options = [f"-max_total_time={max(1, seconds // len(names))}", "-max_len=8192", "-print_final_stats=1"]
-        command = [sys.executable, "-m", "tests.integration.fuzz.coverage_guided", "--target", name, *options]
+        command = [sys.executable, "-P", "-m", __spec__.name, "--target", name, *options]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         stats = [line.split() for line in done.stderr.splitlines() if line.startswith("stat::")]
         numbers = {words[0].removeprefix("stat::").rstrip(":"): words[-1] for words in stats}
