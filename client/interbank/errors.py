@@ -35,7 +35,8 @@ _DETAILS_KEY = "grpc-status-details-bin"
 # gRPC reports all connection failures as UNAVAILABLE. Only these parts of its messages distinguish them.
 _HANDSHAKE_REJECTED = ("ssl_error_ssl", "certificate", "hostname verification")
 _NOT_CONNECTED = ("failed to connect to all addresses", "connections to all backends failing")
-_NOT_RESOLVED = ("errors resolving ", "DNS resolution failed ")  # the latter in older releases
+_NOT_RESOLVED = ("errors resolving ", "DNS resolution failed ")
+"""How gRPC's two resolvers, c-ares and the system's, report a host without an address."""
 _CONNECT_PREAMBLE = re.compile(r"(?m)^.*last error: (\w+: )?(ipv[46]:\S+: )?(Failed to connect to remote host: )?")
 
 

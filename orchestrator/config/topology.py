@@ -300,7 +300,10 @@ class ClusterConfig(ClusterSettings):
 
     @property
     def has_unknown_offsite(self) -> bool:
-        """Whether ``backups.offsite`` is not understood. This is no error, because release 3.1.0 accepted it."""
+        """Whether ``backups.offsite`` is not understood.
+
+        This is a warning and no error, because a backup may contain such a cluster.yaml, and must still open.
+        """
         return bool(self.backups and self.backups.offsite) and not (self.offsite or self.declines_offsite)
 
     def commit_log(self, member: str, folder: ClusterFolder | None = None) -> Path:

@@ -233,21 +233,29 @@ class BankTransfer(Record, frozen=True):
 
 
 def state_of(transfer: BankTransfer, outcome: Decision | None) -> State:
-    """Return a transfer's state. ``outcome`` is its committed deposit, or else its latest decline."""
+    """Return a transfer's state. ``outcome`` is its committed deposit, or else its latest decline.
+
+    The state is not stored, because its facts change independently: a step back can undo a dismissal, and a
+    recovery can lose a deposit, and the earlier state must then appear again. The first row that applies wins.
+    """
     states = (
+        # The entry has been resolved.
         (outcome and outcome.is_committed, State.CREDITED),
         (transfer.is_dismissed, State.DISMISSED),
+        # It is no top-up.
         (transfer.payout_state, State(transfer.payout_state or State.PAYOUT_MISMATCH)),
         (not (transfer.is_credit or transfer.is_open), State.DEBIT),
         (transfer.is_foreign, State.FOREIGN_CURRENCY),
         (transfer.is_reversal, State.REVERSAL),
         (transfer.may_be_recall, State.POSSIBLE_RECALL),
+        # It is a top-up that waits for staff.
         (transfer.is_reversed, State.REVERSED),
         (outcome and not is_worth_repeating(outcome), State.DECLINED),
         (outcome and transfer.account and _is_assigned_elsewhere(transfer, outcome), State.DECLINED),
         (transfer.is_possible_duplicate, State.POSSIBLE_DUPLICATE),
         (transfer.is_listed and outcome, State.DECLINED),
         (transfer.is_listed and transfer.account, State.LISTED),
+        # An import may credit it.
         (transfer.account, State.MATCHED),
     )
     return next((state for applies, state in states if applies), State.UNMATCHED)

@@ -12,6 +12,7 @@ from interbank.csv_writer import Amount, Cell, CsvWriter, Dialect
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1.payment_recall_pb2 import PaymentRecall
+from nodes.core.payment_recalls import RecallState
 from nodes.presentation.payment_recalls import describe_answer, name_reason, name_state
 from orchestrator.output.console import fit_terminal, render_table
 
@@ -60,7 +61,7 @@ def _describe(recall: PaymentRecall, zone: tzinfo) -> Iterator[tuple[str, str]]:
     if recall.note:
         yield "Note", recall.note
     yield "Answer", describe_answer(recall)
-    if name_state(recall.state) == "open":
+    if RecallState(recall.state) is RecallState.OPEN:
         yield "Expires", f"{recall.expires_at.ToDatetime(zone):%Y-%m-%d %H:%M %Z}"
     if recall.reversal_transaction_id:
         yield "Reversal", recall.reversal_transaction_id
