@@ -10,7 +10,6 @@ For some currencies, this differs from the number that locale data specifies.
 import re
 from collections.abc import Mapping
 from decimal import Decimal
-from types import MappingProxyType
 
 from iso4217 import Currency
 
@@ -27,7 +26,7 @@ payer has the funds. If that room could run out, a payer without funds could pro
 other payments to be declined.
 """
 
-EXPONENTS: Mapping[str, int] = MappingProxyType(
+EXPONENTS: Mapping[str, int] = frozendict(
     {currency.code: currency.exponent for currency in Currency if currency.exponent is not None}
 )
 """Maps each ISO 4217 currency code to its number of decimal places.

@@ -32,7 +32,6 @@ Marzullo's algorithm, for the largest group of clocks that agree.
 
 from bisect import bisect_left
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from nodes.core.models import Record
 
@@ -90,7 +89,7 @@ class Verdict(Record, frozen=True):
     """How far ahead the process's own clock is if that clock is wrong, and otherwise 0."""
     witnesses: tuple[str, ...] = ()
     """The peers whose clocks revealed the offset. Empty if the process detected the jump by itself."""
-    wrong_banks: Mapping[str, int] = MappingProxyType({})
+    wrong_banks: Mapping[str, int] = frozendict()
     """For each bank whose clock disagrees with the gateway's clock, how far ahead it is in microseconds."""
 
     @property

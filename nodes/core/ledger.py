@@ -35,7 +35,6 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
-from types import MappingProxyType
 
 from msgspec import Struct
 
@@ -404,7 +403,7 @@ def check_accounts(
     accounts: Iterable[Account],
     holds: Iterable[Hold],
     journal: JournalSums | None,
-    omitted_totals: Mapping[str, int] = MappingProxyType({}),
+    omitted_totals: Mapping[str, int] = frozendict(),
 ) -> Iterator[str]:
     """Yield a message for each discrepancy between a bank's accounts, its holds and its journal.
 

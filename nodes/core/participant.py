@@ -36,7 +36,6 @@ tests/unit/nodes/core/test_participant.py tests the table row by row.
 """
 
 from collections.abc import Collection, Mapping
-from types import MappingProxyType
 
 from msgspec.structs import replace
 
@@ -119,7 +118,7 @@ class Participant:
         self,
         recorded: Mapping[IdempotencyKey, Entry],
         now_us: int,
-        follow_ons: Mapping[IdempotencyKey, FollowOns] = MappingProxyType({}),
+        follow_ons: Mapping[IdempotencyKey, FollowOns] = frozendict(),
     ) -> None:
         """Begin a batch, given the current time and the stored records that its messages need.
 

@@ -1,6 +1,7 @@
 """Reads the tables of payouts. `nodes.storage.gateway_tables` writes them."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from itertools import batched
 from typing import Any
 
 from nodes.core.closed_loop.bank_transfers import State
@@ -19,9 +20,8 @@ _Select = Callable[..., Awaitable[list[Any]]]
 
 async def select_in(select: _Select, table: str, column: str, values: Iterable[Any]) -> list[Any]:
     """Return the records whose ``column`` has one of the distinct ``values``, in any order."""
-    wanted, found = list(values), []
-    for start in range(0, len(wanted), _KEYS_PER_SELECT):
-        page = wanted[start : start + _KEYS_PER_SELECT]
+    found = []
+    for page in batched([*values], _KEYS_PER_SELECT):
         marks = ", ".join(f"${number + 1}" for number in range(len(page)))
         found += await select(table, f'WHERE "{column}" IN ({marks})', *page)
     return found

@@ -1,7 +1,6 @@
 """Records a change of the registry in the gateway's hash chain, for the running gateway and for a recovery."""
 
 from collections.abc import Collection, Mapping, Sequence
-from types import MappingProxyType
 
 from msgspec.structs import replace
 
@@ -20,7 +19,7 @@ async def store_registry_change(
     chain: HashChain,
     change: RegistryChange,
     users: Sequence[User] = (),
-    passwords: Mapping[str, StoredPassword] = MappingProxyType({}),
+    passwords: Mapping[str, StoredPassword] = frozendict(),
     *,
     unchained: RegistryWrites = RegistryWrites(),  # noqa: B008 - immutable
 ) -> None:
@@ -39,8 +38,8 @@ async def changed_display_names(
     store: GatewayStore,
     texts: Mapping[str, str],
     now_us: int,
-    contacts: Mapping[str, str] = MappingProxyType({}),
-    languages: Mapping[str, str] = MappingProxyType({}),
+    contacts: Mapping[str, str] = frozendict(),
+    languages: Mapping[str, str] = frozendict(),
 ) -> list[DisplayName]:
     """Return the rows that give users the names in ``texts`` and the other values, omitting unchanged rows.
 

@@ -24,6 +24,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
+from itertools import batched
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
@@ -454,8 +455,8 @@ class _Shipment:
 
     def _prune(self) -> None:
         expired = [snapshot.id for snapshot in select_expired(self._restic.list_snapshots())]
-        for start in range(0, len(expired), _FORGET_BATCH):
-            self._restic.run("forget", *expired[start : start + _FORGET_BATCH], timeout_s=TRANSFER_TIMEOUT_S)
+        for batch in batched(expired, _FORGET_BATCH):
+            self._restic.run("forget", *batch, timeout_s=TRANSFER_TIMEOUT_S)
         self._restic.run("prune", timeout_s=TRANSFER_TIMEOUT_S)
 
     def _find_own(self, tag: str) -> Snapshot | None:

@@ -42,7 +42,7 @@ _VALUE_SHOWN_MAX = 64
 """The longest value that an error may quote. A password hash in the wrong field is longer, so it stays hidden."""
 _KEY_SHOWN_MAX = 30
 _PLAIN_KEY = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_-]{{0,{_KEY_SHOWN_MAX}}}")
-_DUPLICATE = object()
+_DUPLICATE = sentinel("_DUPLICATE")
 """Replaces the value of a duplicate key. No field accepts it, so validation reports the key with its path."""
 _MESSAGES = {
     "missing": "is missing",

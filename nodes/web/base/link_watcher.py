@@ -6,6 +6,7 @@ be paid through another console. It keeps no position in any stream, so a failov
 
 import asyncio
 from contextlib import suppress
+from itertools import batched
 
 from interbank import ClientError
 from interbank.v1 import checkout_pb2 as pb
@@ -34,8 +35,7 @@ class LinkWatcher:
 
     async def _watch(self, gateway: Gateway) -> None:
         while waiters := list(self._waiters.items()):
-            for start in range(0, len(waiters), LINKS_PER_QUERY_MAX):
-                batch = dict(waiters[start : start + LINKS_PER_QUERY_MAX])
+            for batch in map(dict, batched(waiters, LINKS_PER_QUERY_MAX)):
                 with suppress(ClientError):
                     query = pb.CheckLinksRequest(links=batch.values())
                     answer = await gateway.call(query)

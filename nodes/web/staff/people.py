@@ -1,6 +1,7 @@
 """Looks up who is behind the accounts on a page, and what the page of a user says about their money."""
 
 from collections.abc import Iterable
+from itertools import batched
 from typing import Any
 
 from interbank import OutcomeUnknown, Unavailable
@@ -20,8 +21,8 @@ async def load_owners(console: Console, session: Session, accounts: Iterable[str
     """Return the owner of each account that has one, by account. Raises `ClientError`."""
     owners = {account: account.partition("@")[0] for account in accounts}
     names, users = sorted(filter(is_user_name, set(owners.values()))), dict[str, admin_pb2.User]()
-    for start in range(0, len(names), _NAMES_MAX):
-        query = admin_pb2.ListUsersRequest(names=names[start : start + _NAMES_MAX])
+    for page in batched(names, _NAMES_MAX):
+        query = admin_pb2.ListUsersRequest(names=page)
         listed = await session.call(console, query)
         users |= {user.name: user for user in listed.users}
     return {account: users[name] for account, name in owners.items() if name in users}

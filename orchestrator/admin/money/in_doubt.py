@@ -1,6 +1,7 @@
 """Lists in-doubt transactions, retries their inquiries, and records heuristic decisions."""
 
 from collections.abc import Sequence
+from itertools import batched
 from typing import NamedTuple
 
 from interbank import InvalidArgument, NotFound, OutcomeUnknown, Unavailable
@@ -61,8 +62,8 @@ def list_in_doubt(config: ClusterConfig) -> tuple[list[InDoubtTransaction], dict
 def describe_in_doubt(gateway: AdminClient, keys: Sequence[bank_pb2.TransactionKey]) -> list[str]:
     """Return the gateway's status of each in-doubt transaction, as one line of text."""
     statuses: list[str] = []
-    for start in range(0, len(keys), INQUIRY_MAX):
-        request = operator_pb2.GetInDoubtStatusRequest(transactions=keys[start : start + INQUIRY_MAX])
+    for page in batched(keys, INQUIRY_MAX):
+        request = operator_pb2.GetInDoubtStatusRequest(transactions=page)
         statuses += gateway.call(request).statuses
     return statuses
 

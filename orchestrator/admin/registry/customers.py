@@ -1,6 +1,7 @@
 """The client with which a bank manages its customers. It needs only the bank's certificate and the gateway."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched
 
 from interbank.v1 import customer_pb2 as pb
 from nodes.core.users.enrolment import BATCH_MAX
@@ -12,9 +13,9 @@ class CustomerClient(BankClient):
 
     def enrol(self, customers: Sequence[Mapping[str, str]], reason: str) -> Iterator[pb.Customer]:
         """Enrol customers in batches of 100, and yield them. Each mapping contains ``name`` and ``subject``."""
-        for start in range(0, len(customers), BATCH_MAX):
+        for batch in batched(customers, BATCH_MAX):
             request = pb.EnrolCustomersRequest(reason=reason)
-            for fields in customers[start : start + BATCH_MAX]:
+            for fields in batch:
                 request.customers.add(**fields)
             yield from self.call(request).customers
 
@@ -23,9 +24,9 @@ class CustomerClient(BankClient):
 
         Each mapping contains ``name``, ``old_subject`` and the new ``subject``.
         """
-        for start in range(0, len(customers), BATCH_MAX):
+        for batch in batched(customers, BATCH_MAX):
             request = pb.RelinkCustomersRequest(reason=reason)
-            for fields in customers[start : start + BATCH_MAX]:
+            for fields in batch:
                 request.customers.add(**fields)
             yield from self.call(request).customers
 

@@ -5,6 +5,7 @@ gRPC is loaded only to ask a running gateway, because `cluster up --foreground` 
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from itertools import batched
 
 from interbank.v1.admin_pb2 import ListUsersRequest, MatchUsersRequest
 from nodes.common.errors import CommandError, ConfigError
@@ -79,9 +80,9 @@ def _ask_gateway(
     found = {}
     with suppress(ClientError), connect_gateway(config) as gateway:
         for digest, password in passwords.items():
-            for start in range(0, len(names), _CANDIDATES_MAX):
+            for page in batched(names, _CANDIDATES_MAX):
                 request = MatchUsersRequest()
-                for name in names[start : start + _CANDIDATES_MAX]:
+                for name in page:
                     request.candidates.add(name=name, password_digest=digest)
                 for user in gateway.call(request).users:
                     found[user.name] = "" if user.is_disabled and user.name != enabling else password

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from itertools import batched
 
 from interbank.connector import CLEARING, SETTLEMENT, SUSPENSE, UNAPPLIED, Posting, Transfer
 from nodes.core.own_ledger.outbox import PAGE
@@ -261,8 +262,8 @@ def kills(probe: Probe) -> None:
         listed[:] = now
         # With these funds, a debit whose refusal has been lost is applied.
         probe.set_balances({probe.second: 1000})
-        for index in range(0, len(refused), PAGE):
-            probe.send(refused[index : index + PAGE])
+        for page in batched(refused, PAGE):
+            probe.send(page)
         probe.set_balances({probe.second: 10})
         transfers = [transfer for transfer, _ in probe.answered.values()]
         for repeated in ([short], transfers[max(0, known - 20) : known], transfers[max(0, last - 200) : last]):

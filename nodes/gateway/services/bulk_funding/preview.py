@@ -4,7 +4,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 
 from interbank.v1.payment_pb2 import ACCOUNT_STATUS_ACTIVE
 from nodes.core.funding.batches import Batch, Funds, Row, account_of, respell_row_id, shorten
@@ -25,11 +25,8 @@ _SEQUENCE_MAX = 2**63 - 1
 async def match_batch(engine: PaymentEngine, batch: Batch) -> dict[str, Series]:
     """Record in a batch what has become of its rows, and return the series of each account."""
     accounts, by_account = list(batch.by_account), dict[str, Series]()
-    for start in range(0, len(accounts), _PAGE):
-        page = {
-            account: Series.of_account(account, batch.kind, batch.key)
-            for account in accounts[start : start + _PAGE]
-        }
+    for some in batched(accounts, _PAGE):
+        page = {account: Series.of_account(account, batch.kind, batch.key) for account in some}
         row_ids = (progress.row.row_id for account in page for progress in batch.by_account[account])
         by_row_id = {row_id: Series.of_row_id(row_id) for row_id in row_ids if row_id}
         spellings = {row_id: respell_row_id(row_id) for row_id in by_row_id}

@@ -14,6 +14,7 @@ Earlier releases have used the same IDs, so the derivation must never change.
 
 from collections.abc import Collection, Iterable
 from functools import partial
+from itertools import batched
 from operator import attrgetter
 
 from interbank.file_registration import file_payment_id
@@ -114,12 +115,11 @@ async def load_series(store: GatewayStore, series: Collection[Series]) -> None:
 async def read_series(engine: PaymentEngine, series: Iterable[Series]) -> None:
     """Like `load_series`, for any number of series. Payments continue between the pages."""
 
-    async def read(page: list[Series], state: ReadState) -> None:
+    async def read(page: Collection[Series], state: ReadState) -> None:
         await load_series(state.store, page)
 
-    wanted = list(series)
-    for start in range(0, len(wanted), _SERIES_PER_READ):
-        await engine.read(partial(read, wanted[start : start + _SERIES_PER_READ]))
+    for page in batched(series, _SERIES_PER_READ):
+        await engine.read(partial(read, page))
 
 
 async def load_outcomes(store: GatewayStore, row_ids: Iterable[str]) -> dict[str, Decision]:

@@ -9,6 +9,7 @@ check ownership: customers can use only their own accounts, and other users' pay
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
+from itertools import batched
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -427,9 +428,9 @@ class _PaymentStream:
         async for queued in self._results.batches():
             results = [result for result in queued if result is not None]
             is_reading = is_reading and len(results) == len(queued)
-            for start in range(0, len(results), _RESULTS_PER_MESSAGE_MAX):
+            for page in batched(results, _RESULTS_PER_MESSAGE_MAX):
                 failpoint("gateway.pay-many.before-response")
-                yield _results_to_proto(results[start : start + _RESULTS_PER_MESSAGE_MAX])
+                yield _results_to_proto(page)
             # Only after sending, so that a client that does not read its results cannot start more payments.
             self._window.release(len(results))
             if not is_reading and not self._window.used:

@@ -46,6 +46,7 @@ from nodes.gateway.services.proposals.action import current_approval
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.context import current_caller
 from nodes.rpc.errors import Aborted, FailedPrecondition, Unavailable
+from nodes.storage.copy import pages
 from nodes.storage.gateway_tables import save_payouts
 
 _MEMOS = {Kind.DEPOSIT: "Payout put back", Kind.WITHDRAWAL: "Payout"}
@@ -164,7 +165,7 @@ def _pages(payouts: Sequence[Payout]) -> Iterator[list[Payout]]:
         rounds[seen[payout.account]].append(payout)
         seen[payout.account] += 1
     for found in rounds.values():
-        yield from (found[start : start + wallets.PAGE] for start in range(0, len(found), wallets.PAGE))
+        yield from pages(found, wallets.PAGE)
 
 
 class _Page:
