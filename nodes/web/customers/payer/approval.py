@@ -39,10 +39,11 @@ from interbank import (
     Unauthenticated,
 )
 from interbank.arguments import new_payment_id
-from interbank.enums import describe_role, require_known_outcome
+from interbank.enums import require_known_outcome
 from interbank.models import Balances
 from interbank.v1 import checkout_pb2 as pb
 from interbank.v1 import payment_pb2
+from interbank.v1.access_pb2 import ROLE_CUSTOMER
 from nodes.common.tasks import first_to_end
 from nodes.core.users.passkeys import passkey_host
 from nodes.core.users.providers import STAFF
@@ -323,7 +324,7 @@ async def show_login(  # noqa: PLR0913
         return _page(request, state, link, checkout, code, offers_login=True, **form)
     payee = checkout.payee_account.partition("@")[0]
     working = await working_demo_users(console.gateway, console.config.demo_users)
-    offered = [each.name for each in working if describe_role(each.role) == "customer" and each.name != payee]
+    offered = [each.name for each in working if each.role == ROLE_CUSTOMER and each.name != payee]
     context = {
         "offered": offered[:_DEMO_USERS_MAX],
         "has_attempt": attempts.may_have_attempt(request, link.secret),
