@@ -44,10 +44,10 @@ class Survey:
         if len(self._sheets) > _SHEETS_MAX:
             raise ListError(1, f"the workbook has more than {_SHEETS_MAX} sheets: delete all but the list")
 
-    def hide_columns(self, first: int, last: int) -> None:
-        """Note that these columns of the current sheet are hidden, before its cells are added."""
+    def hide_columns(self, first: int, last: int = _COLUMNS_MAX, *, is_hidden: bool = True) -> None:
+        """Note whether these columns of the current sheet are hidden, before its cells are added."""
         count = len(range(_COLUMNS_MAX + 1)[first : last + 1])
-        self._hidden_columns[first : last + 1] = b"\1" * count
+        self._hidden_columns[first : last + 1] = bytes([is_hidden]) * count
 
     def start_sheet(self) -> None:
         """Note that the following cells belong to another sheet."""

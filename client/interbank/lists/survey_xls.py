@@ -10,6 +10,7 @@ from interbank.lists.survey import HEIGHT_MIN_PT, WIDTH_MIN, Survey, missing_val
 _BEGIN, _PASSWORD, _FORMAT, _STYLE, _DIMENSIONS, _SEVERAL_NUMBERS = 0x809, 0x2F, 0x41E, 0xE0, 0x200, 0xBD
 _FORMULA, _NUMBERS, _OTHER_VALUES = 0x6, (0x203, 0x27E), (0xFD, 0x204, 0xD6, 0x205)
 _LAST_CALCULATION, _ROW, _IS_HIDDEN, _COLUMNS, _SHEET = 0x1C1, 0x208, 0x20, 0x7D, 0x85
+_DEFAULT_HEIGHT, _DEFAULT_WIDTH = 0x225, 0x55
 _HAS_OWN_HEIGHT, _UNITS_PER_POINT, _UNITS_PER_CHARACTER = 0x40, 20, 256
 _SHEET_CELLS_MAX = 65_536 * 257
 _LAST_SECTOR = 0xFFFFFFFA
@@ -34,13 +35,16 @@ class _Book:
         self._survey = survey
         self._codes = dict(BUILT_IN_CODES)
         self._formats: list[str] = []
-        self._hidden_rows: set[int] = set()
+        self._is_hidden: dict[int, bool] = {}
+        self._is_hidden_by_default = False
         self._is_calculated = False
         """Programs that cannot calculate store 0 or an empty text as every formula's value."""
 
     def read_cells(self, kind: int, data: bytes) -> None:
         row, column, style = unpack_from("<3H", data)
-        add_cell = partial(self._survey.add_cell, row + 1, is_hidden=row in self._hidden_rows)
+        add_cell = partial(
+            self._survey.add_cell, row + 1, is_hidden=self._is_hidden.get(row, self._is_hidden_by_default)
+        )
         if kind in _OTHER_VALUES:
             add_cell(column + 1, code if changes_text(code := self._formats[style]) else "")
         elif kind == _SEVERAL_NUMBERS:
@@ -59,12 +63,8 @@ class _Book:
             self._codes[unpack_from("<H", data)[0]] = data[5:].decode("utf-16-le" if data[4] & 1 else "latin-1")
         elif kind == _STYLE:
             self._formats.append(self._codes.get(unpack_from("<H", data, 2)[0], UNKNOWN))
-        elif kind == _ROW and _is_row_hidden(data):
-            self._hidden_rows.add(unpack_from("<H", data)[0])
-        elif kind == _COLUMNS:
-            first, last, width, _, flags = unpack_from("<5H", data)
-            if flags & 1 or width < WIDTH_MIN * _UNITS_PER_CHARACTER:
-                self._survey.hide_columns(first + 1, last + 1)
+        elif kind in (_ROW, _COLUMNS, _DEFAULT_HEIGHT, _DEFAULT_WIDTH):
+            self._read_size(kind, data)
         elif kind == _SHEET:
             self._survey.list_sheet(data[:4])
         elif kind == _LAST_CALCULATION:
@@ -75,9 +75,22 @@ class _Book:
                 raise unknown_format()
         elif kind == _BEGIN:
             self._survey.start_sheet()
-            self._hidden_rows.clear()
+            self._is_hidden, self._is_hidden_by_default = {}, False
         elif kind == _PASSWORD:
             raise password_needed()
+
+    def _read_size(self, kind: int, data: bytes) -> None:
+        if kind == _ROW:
+            self._is_hidden[unpack_from("<H", data)[0]] = _is_row_hidden(data)
+        elif kind == _COLUMNS:
+            first, last, width, _, flags = unpack_from("<5H", data)
+            is_hidden = bool(flags & 1) or width < WIDTH_MIN * _UNITS_PER_CHARACTER
+            self._survey.hide_columns(first + 1, last + 1, is_hidden=is_hidden)
+        elif kind == _DEFAULT_HEIGHT:
+            flags, height = unpack_from("<2H", data)
+            self._is_hidden_by_default = bool(flags & 2) or height < HEIGHT_MIN_PT * _UNITS_PER_POINT
+        else:
+            self._survey.hide_columns(1, is_hidden=unpack_from("<H", data)[0] < WIDTH_MIN)
 
 
 def _is_row_hidden(data: bytes) -> bool:

@@ -18,6 +18,7 @@ _ATTACHMENTS = _COMMENT, "draw:", "dr3d:"
 _DEPTH_MAX = 100
 """A parser needs memory for each open element. Spreadsheets nest about ten."""
 _LEGIBLE_MIN = {"width": WIDTH_MIN, "ht": HEIGHT_MIN_PT}
+_DEFAULT_SIZES = {"width": "defaultColWidth", "ht": "defaultRowHeight"}
 _LEGIBLE_MIN_PT = {"style:column-width": 5 * WIDTH_MIN, "style:row-height": HEIGHT_MIN_PT}
 """The same for an .ods file. A character is about five points wide."""
 _POINTS = {"pt": 1, "mm": 72 / 25.4, "cm": 72 / 2.54, "in": 72}
@@ -137,6 +138,7 @@ class _XlsxSheet:
         self._cell: _Attributes = {}
         self._tag = self._value = self._ruled_cells = ""
         self._has_formula = self._has_value = self._is_hidden = False
+        self._default_sizes: _Attributes = {}
 
     def start(self, tag: str, attributes: _Attributes) -> None:
         self._tag = tag = _without_prefix(tag)
@@ -151,9 +153,13 @@ class _XlsxSheet:
             self._has_value = True
         elif tag == "row":
             self._row, self._column = int(attributes.get("r", self._row + 1)), 0
-            self._is_hidden = _is_hidden(attributes, "ht")
-        elif tag == "col" and _is_hidden(attributes, "width"):
-            self._survey.hide_columns(int(attributes["min"]), int(attributes["max"]))
+            self._is_hidden = _is_hidden(self._default_sizes | attributes, "ht")
+        elif tag == "col":
+            is_hidden = _is_hidden(self._default_sizes | attributes, "width")
+            self._survey.hide_columns(int(attributes["min"]), int(attributes["max"]), is_hidden=is_hidden)
+        elif tag == "sheetFormatPr":
+            self._default_sizes = {size: attributes.get(name, "") for size, name in _DEFAULT_SIZES.items()}
+            self._survey.hide_columns(1, is_hidden=_is_hidden(self._default_sizes, "width"))
         elif tag == "f":
             self._has_formula = True
         elif tag == "conditionalFormatting":

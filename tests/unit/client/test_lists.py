@@ -306,11 +306,38 @@ def shut_xls(record, offset, *values):
     return bytes(content)
 
 
+def without_xls(kind, content):
+    """Give the records for the columns' or the rows' own sizes a type that nobody reads."""
+    length = {0x7D: 12, 0x208: 16}[kind]
+    return content.replace(pack("<2H", kind, length), pack("<2H", 0x7FFF, length))
+
+
 def shut_ods(old, new):
     return edited(saved("francs.ods"), "content.xml", old, new)
 
 
+def with_default(name, *, has_own_sizes=False):
+    """Return a workbook in which this default size is zero."""
+
+    def change(sheet):
+        setattr(sheet.sheet_format, name, 0)
+        sheet.row_dimensions[1].height, sheet.column_dimensions["A"].width = 15, 10
+        if has_own_sizes:
+            sheet.row_dimensions[2].height, sheet.column_dimensions["B"].width = 15, 12
+
+    return changed(change, HEADER, ["a", 1])
+
+
+@pytest.mark.parametrize("name", ["defaultRowHeight", "defaultColWidth"])
+def test_a_sheet_may_hide_its_unused_rows_and_columns(name):
+    assert read(with_default(name, has_own_sizes=True)) == [(2, "a", 100)]
+
+
 REFUSALS = {
+    "default height of zero": (lambda: with_default("defaultRowHeight"), "row 2 is hidden"),
+    "default width of zero": (lambda: with_default("defaultColWidth"), "B1 is hidden"),
+    "default width of zero in xls": (lambda: without_xls(0x7D, shut_xls((0x55, 2), 0, 0)), "A1 is hidden"),
+    "default height of zero in xls": (lambda: without_xls(0x208, shut_xls((0x225, 4), 2, 0)), "row 1 is hidden"),
     "merged over members": (lambda: merged("B2:B4", HEADER, ["a", 10], ["b"], ["c"]), "B2:B4 are merged"),
     "merged over a value": (lambda: merged("B2:B3", HEADER, ["a", 10], ["b", 200]), "B2:B3 are merged"),
     "merged over a column": (lambda: merged("A2:B2", HEADER, ["a", 10]), "A2:B2 are merged"),
