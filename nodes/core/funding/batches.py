@@ -56,6 +56,8 @@ _DERIVED_ID_VERSION = 8
 _MONTH = "(jan|jän|feb|fév|mar|mär|mrz|apr|avr|ma[iy]|ju[nl]|jui[nl]|aug|août|sept?|o[ck]t|nov|d[eé][cz])[vr]?"
 SAVED_DATE = re.compile(rf"[0-9]{{1,2}}[./][0-9]{{1,2}}[./][0-9]{{2,4}}|[0-9./-]{{0,3}}{_MONTH}[0-9./-]{{0,4}}")
 """What a spreadsheet makes of a row ID that it takes for a date, such as ``Jan 27`` or ``01.01.2027``."""
+_RECENT_US = 5 * 24 * 3600 * 1_000_000
+"""Longer than a weekend with two holidays, and shorter than the week between two allowances."""
 _EXAMPLES_MAX = 5
 _WARNINGS_MAX = 20
 """The most warnings of one kind that `limit` keeps."""
@@ -353,6 +355,27 @@ class Batch:
                     f" {quote(earlier.transaction.memo)}, {cause}, remove the row, or confirm that the rows are"
                     " new"
                 )
+
+    def doubt_copy(self, committed: Mapping[str, Sequence[Decision]], now_us: int) -> None:
+        """Report an error if all of several rows equal recent ones, as when an export has made new row IDs.
+
+        ``committed`` has the argument of `doubt` for each account.
+        """
+        recent = {
+            Row(account, decision.transaction.amount_minor, decision.transaction.memo)
+            for account, decisions in committed.items()
+            for decision in decisions
+            if decision.decided_at_us >= now_us - _RECENT_US
+        }
+        is_copy = all(
+            it.is_left and Row(it.row.account, it.row.amount_minor, it.row.reason) in recent for it in self.rows
+        )
+        if is_copy and len(self.rows) > 1 and not self.rows_are_new:
+            self.rows[0].error_code = ErrorCode.POSSIBLE_REPEAT
+            self.rows[0].error = (
+                f"every row equals a {self.kind.name.lower()} of the last five days that has another id: restore"
+                " the ids, or confirm that the rows are new"
+            )
 
     def _list_suspects(self, row: Row, equal: Sequence[Decision]) -> Iterator[Decision]:
         """Yield those of the transactions with a row's amount, newest first, that the row may repeat.

@@ -63,6 +63,7 @@ async def refuse_lost_row_ids(engine: PaymentEngine, batch: Batch) -> None:
     async for decision in _scan_similar(engine, [it.row for it in batch.rows if it.is_left]):
         if decision.transaction.kind is batch.kind and has_row_id(decision.transaction.payment_id):
             committed[account_of(decision.transaction)].append(decision)
+    batch.doubt_copy(committed, engine.clock.now_us())
     for account, rows in batch.by_account.items():
         batch.doubt(account, committed[account])
         if error := next((progress.error for progress in rows if progress.error), ""):
@@ -109,6 +110,7 @@ async def preview_batch(engine: PaymentEngine, batch: Batch) -> None:
             removed[account].append(decision)
     for account, decisions in removed.items():
         batch.match(account, decisions[::-1], {})
+    batch.doubt_copy(with_row_ids, engine.clock.now_us())
     for number, account in enumerate(batch.by_account, 1):
         batch.check(account, funds.get(account))
         batch.doubt(account, with_row_ids[account])

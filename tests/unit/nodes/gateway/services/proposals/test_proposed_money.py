@@ -263,6 +263,26 @@ async def test_a_row_whose_id_may_have_changed_needs_a_confirmation(
     assert office.hdfc.gains() == [0, 10]
 
 
+@pytest.mark.parametrize(
+    ("days", "reason", "is_doubted"), [(4, "why", True), (6, "why", False), (0, "new", False)]
+)
+async def test_a_recent_list_whose_ids_are_all_new_needs_a_confirmation(
+    desk, office, monkeypatch, days, reason, is_doubted
+):
+    await desk.call(OPERATOR, "RunBatch", allowance("first", "A1", "A2"))
+    clock_type, again = type(desk.gateway.engine.clock), allowance("second", "B1", "B2", reason=reason)
+    now_us = clock_type.now_us
+    monkeypatch.setattr(clock_type, "now_us", lambda clock: now_us(clock) + days * 86_400 * 10**6)
+    preview = await desk.call(OPERATOR, "PreviewBatch", batch=again.batch)
+    assert preview.results[0].error_code == funding_pb2.FUNDING_ERROR_POSSIBLE_REPEAT * is_doubted
+    if is_doubted:
+        with pytest.raises(FailedPrecondition):
+            await desk.call(OPERATOR, "RunBatch", again)
+    again.batch.rows_are_new = is_doubted
+    await desk.call(OPERATOR, "RunBatch", again)
+    assert office.hdfc.gains() == [0, 20]
+
+
 @pytest.mark.parametrize("row_id", ["Jan 27", ""])
 async def test_a_row_whose_id_has_changed_is_doubted_after_a_recovery_has_lost_its_reason(desk, office, row_id):
     await rescue_funding(desk.gateway, 5, Series.of_row_id("2027-01").next_id())
