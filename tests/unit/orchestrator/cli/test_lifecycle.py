@@ -6,9 +6,12 @@ import re
 import socket
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from orchestrator.backup.ship import HistoryConflict
+from orchestrator.cli import lifecycle
 from orchestrator.config import ports
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import init_folder
@@ -300,3 +303,11 @@ def test_init_writes_a_real_installation_with_replicas(run, tmp_path, monkeypatc
     assert {section.database for section in (*config.nodes.values(), config.api)} == {"supervised"}
     assert (config.second_approver, config.require_staff_passkeys, list(read_users(config))) == (True, True, [])
     assert run("up", "--dry-run", folder=tmp_path / "campus").code == 0
+
+
+def test_up_says_that_another_directory_owns_the_repository(monkeypatch, capsys):
+    conflict = HistoryConflict("run `cluster ship --take-over`")
+    replace_everywhere(monkeypatch, "nodes.health.status.is_gateway_serving", lambda _: True)
+    replace_everywhere(monkeypatch, "orchestrator.backup.ship.compare", Mock(side_effect=conflict))
+    assert lifecycle._compare_with_repository(None, []) == []
+    assert "--take-over" in capsys.readouterr().err
