@@ -237,6 +237,22 @@ def test_only_staff_credit_what_was_declined_and_a_return_leads_to_its_deposit(c
     expect(olga.locator("main")).to_contain_text("€50.00")
 
 
+def test_a_top_up_that_a_dismissed_debit_may_have_taken_back_needs_a_tick(campus, operators, bank):
+    (olga, omar), before, path = operators, balances(campus), campus.folder / "sent-back.xml"
+    path.write_bytes(bank.file(bank.top_up("m3", "21.00", 1), bank.top_up("m3", "-21.00", 2)))
+    campus.run("account", "freeze", "m3@UNI", "--reason", "a test")
+    report = json.loads(campus.run("account", "deposit-statement", path, "--yes", "-o", "json", expect=3))
+    campus.run("account", "unfreeze", "m3@UNI", "--reason", "a test")
+    campus.run("payout", "dismiss", report["to_dismiss"][0]["id"], "--keep-payouts", "--reason", "not credited")
+    olga.goto(f"/top-ups/{report['unmatched'][0]['id']}?account=m3@UNI")
+    olga.get_by_label("I have checked").check()
+    look_at(olga, "credit-despite-debit")
+    confirm(olga, "the debit was something else")
+    expect(olga.get_by_text("Waiting for a second operator")).to_be_visible()
+    accept(olga, omar)
+    assert gains(campus, before) == {"m3": 2100}
+
+
 @pytest.mark.ci
 def test_one_proposal_dismisses_the_recalled_cents_of_all_pages_but_not_a_real_recall(campus, operators, bank):
     (olga, omar), path, recall = operators, campus.folder / "cents.xml", camt.tag("RtrInf/Rsn/Cd", "FOCR")

@@ -931,6 +931,7 @@ class ListUnmatchedTransfersResponse(_message.Message):
     def recalled(self) -> _containers.RepeatedCompositeFieldContainer[Global___BankTransfer]:
         """If the request's `id` is that of a reversal, the credit that it takes back. Unless that credit is known to be
         deposited, up to ten earlier credits of the same amount follow whose money is in a wallet, the likeliest first.
+        For a waiting credit, the dismissed possible recalls that may have taken it back.
         """
 
     def __init__(
@@ -976,7 +977,8 @@ class ResolveTransferRequest(_message.Message):
     """
     despite_reversal: _builtins.bool
     """Must be true to credit a transfer whose state is `BANK_TRANSFER_STATE_REVERSED`. An assignment that was
-    proposed before the reversal arrived is therefore refused.
+    proposed before the reversal arrived is therefore refused. It must also be true if a dismissed possible recall
+    may have taken the transfer back.
     """
     disposition: Global___TransferDisposition.ValueType
     """For the dismissal of a credit, why it is not deposited. It replaces the disposition of a dismissed credit.

@@ -2,6 +2,8 @@
 
 import json
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from zoneinfo import ZoneInfo
 
 import click
@@ -12,7 +14,7 @@ from orchestrator.cli.options import by_option, complete_node, folder_option, ou
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result
 from orchestrator.output.errors import DECLINED
-lazy from interbank import InvalidArgument
+lazy from interbank import FailedPrecondition, InvalidArgument
 lazy from interbank.deadlines import deadlines
 lazy from interbank.money import format_money
 lazy from interbank.v1.bank_statement_pb2 import ChosenTransfer, ResolveTransferRequest, ResolveTransfersRequest
@@ -42,6 +44,17 @@ _STATED_FIELDS = {
 _reason_option = click.option(
     "--reason", required=True, help="Why you resolve the entries. It is recorded permanently."
 )
+
+
+@contextmanager
+def _naming_options() -> Iterator[None]:
+    """Add the options to the gateway's request for a decision, which the console shows too."""
+    try:
+        yield
+    except FailedPrecondition as error:
+        if error.reason == "RECALL_IN_PAYOUT":
+            error.add_note("state an amount with --take-back, or take nothing back with --keep-payouts")
+        raise
 
 
 def confirm_recovery(gateway: AdminClient, bank: str, zone: ZoneInfo, *, is_confirmed: bool, may_ask: bool) -> str:
@@ -138,7 +151,7 @@ def dismiss(
         stated = parse_part(part, config.currency) if part else None
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--take-back") from None
-    with connect_gateway(config) as gateway:
+    with connect_gateway(config) as gateway, _naming_options():
         if stated:
             one = ResolveTransferRequest(id=chosen[0].id, reason=reason, actor=actor, keep_payouts=keep_payouts)
             one.take_back_account, one.take_back_minor = stated.account, stated.amount_minor

@@ -39,7 +39,7 @@ from nodes.core.closed_loop.batch_bookings import split_sums
 from nodes.core.closed_loop.equal_credits import RECENT_DAYS
 from nodes.core.closed_loop.payout_evidence import day_of
 from nodes.core.closed_loop.real_account import RealAccount, add_days
-from nodes.core.closed_loop.recalls import may_reach_wallet
+from nodes.core.closed_loop.recalls import may_concern, may_reach_wallet
 from nodes.core.closed_loop.statement_parts import Statement
 from nodes.core.closed_loop.statement_refusals import CorrectionOrder
 from nodes.core.closed_loop.statements import Plan, Recorded, plan_import
@@ -583,6 +583,7 @@ async def find_recalled(engine: PaymentEngine, reversal: BankTransfer) -> list[I
     """Return the credit that a debit takes back and, unless that was deposited, the deposited ones that it may.
 
     A credited transfer keeps no name, so only the amount may connect a reversal with one that staff assigned.
+    For a credit, return the result of `find_answered_debits`.
     """
 
     async def read(state: ReadState) -> list[Item]:
@@ -592,10 +593,33 @@ async def find_recalled(engine: PaymentEngine, reversal: BankTransfer) -> list[I
             return paired
         return paired + await _load_items(state, await read_recallable(reversal, state))
 
+    if reversal.is_credit:
+        return await read_items(engine, (await find_answered_debits(engine, [reversal])).get(reversal.id, []))
     is_recall = (reversal.is_reversal or reversal.may_be_recall) and not (
         reversal.is_credit or reversal.is_foreign
     )
     return await engine.read(read) if is_recall else []
+
+
+async def find_answered_debits(
+    engine: PaymentEngine, transfers: Sequence[BankTransfer]
+) -> dict[str, list[BankTransfer]]:
+    """Return the dismissed possible recalls that may have taken back some waiting credits, by each credit's ID.
+
+    Staff take nothing back for a top-up that has not been credited, so its money may be gone.
+    """
+
+    async def read(bank: str, state: ReadState) -> list[BankTransfer]:
+        return await state.store.tables.bank_transfers.read_answered_recalls(bank)
+
+    debits = [
+        it for bank in {credit.bank for credit in transfers} for it in await engine.read(partial(read, bank))
+    ]
+    return {
+        credit.id: found
+        async for credit in paced(transfers)
+        if credit.is_credit and credit.is_open and (found := [it for it in debits if may_concern(it, credit)])
+    }
 
 
 async def read_recallable(reversal: BankTransfer, state: ReadState) -> list[BankTransfer]:

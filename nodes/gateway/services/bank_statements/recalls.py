@@ -51,7 +51,7 @@ from nodes.storage.copy import pages
 
 _PAGE = 100
 _HISTORY_PAGE = 200
-_DECIDE = "state the amount to take back (--take-back), or choose to take nothing back (--keep-payouts)"
+_DECIDE = "state the amount to take back, or choose to take nothing back"
 
 
 class Claim(NamedTuple):
@@ -332,8 +332,8 @@ def _check_claim(claim: Claim, funds_minor: int) -> None:
         elif state_of(payout) is PayoutState.PLANNED:
             remedy = "finish or abandon its run first"
         funds = format_money(funds_minor, claim.reversal.currency)
-        decision = f"take back at most the remaining {funds} (--take-back), or " if funds_minor else ""
-        decision += "take nothing back (--keep-payouts)"
+        decision = f"take back at most the remaining {funds}, or " if funds_minor else ""
+        decision += "take nothing back"
         raise _refuse(
             claim.reversal,
             claim.account,

@@ -14,6 +14,7 @@ from nodes.core.funding.batches import describe_largest, is_final_decline, short
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
+from nodes.gateway.services.bank_statements.outcomes import find_answered_debits
 from nodes.gateway.services.bank_statements.recalls import TakeBacks, find_take_backs, refuse_waiting_withdrawals
 from nodes.gateway.services.bank_statements.resolutions import (
     Choice,
@@ -29,6 +30,7 @@ from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals
 from nodes.presentation.declines import explain_decline
 from nodes.rpc.errors import FailedPrecondition
 
+_MAY_BE_GONE = "A later debit may have taken this money back. Check that in your online banking."
 _WITHDRAWS = "The recalled money is withdrawn once, as far as it is available. This cannot be undone."
 
 
@@ -57,6 +59,7 @@ async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngin
         *_describe_effect(choice, taken),
         *_describe_take_backs(request, [choice], taken),
         *warn(warn_of_transfer(choice.item.state, choice.transfer.is_credit)),
+        *warn(_MAY_BE_GONE if request.despite_reversal and choice.item.state is not State.REVERSED else ""),
         ("Reason", parse_reason(request.reason)),
     ]
     return Description(_name_decision(choice), details)
@@ -66,7 +69,10 @@ async def _check_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) 
     [choice] = await check_resolution(engine, request)
     if choice.is_done:
         raise FailedPrecondition("this transfer has already been resolved in this way")
-    is_honest = not request.despite_reversal or choice.item.state is State.REVERSED
+    is_recalled = choice.item.state is State.REVERSED or bool(
+        await find_answered_debits(engine, [choice.transfer])
+    )
+    is_honest = is_recalled or not request.despite_reversal
     check_field("despite_reversal", is_honest, "must be false, because no reversal has taken the transfer back")
     return choice
 

@@ -20,7 +20,7 @@ from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import check_field, parse_reason
 from nodes.gateway.services.bank_statements.codec import check_actor
-from nodes.gateway.services.bank_statements.outcomes import Item, find_items
+from nodes.gateway.services.bank_statements.outcomes import Item, find_answered_debits, find_items
 from nodes.rpc.errors import FailedPrecondition, NotFound
 
 Request = pb.ResolveTransferRequest | pb.ResolveTransfersRequest
@@ -92,6 +92,8 @@ async def check_resolution(engine: PaymentEngine, request: Request) -> list[Choi
     choices = await read_choices(engine, request)
     for choice in choices:
         check_decision(choice, engine.coordinator.totals.flows)
+    if not (isinstance(request, pb.ResolveTransferRequest) and request.despite_reversal):
+        await _refuse_sent_back(engine, [choice for choice in choices if choice.account and not choice.is_done])
     if isinstance(request, pb.ResolveTransferRequest):
         await _check_single(engine, choices[0], despite_reversal=request.despite_reversal)
         return choices
@@ -101,6 +103,15 @@ async def check_resolution(engine: PaymentEngine, request: Request) -> list[Choi
         if not choice.is_done:
             _check_among_others(choice)
     return choices
+
+
+async def _refuse_sent_back(engine: PaymentEngine, choices: Sequence[Choice]) -> None:
+    answered = await find_answered_debits(engine, [choice.transfer for choice in choices])
+    for choice in choices:
+        for debit in answered.get(choice.transfer.id, ()):
+            raise _refuse(
+                choice, f"may have been taken back by a debit from {debit.booking_date}: open it under Top-ups"
+            )
 
 
 def check_decision(choice: Choice, flows: Flows) -> None:

@@ -38,6 +38,7 @@ from nodes.gateway.services.bank_statements.outcomes import (
     MISSING_MAX,
     Item,
     encode_items,
+    find_answered_debits,
     find_items,
     find_recalled,
     list_accounts,
@@ -261,7 +262,12 @@ class BankStatementService(bank_statement_pb2_grpc.BankStatementServiceServicer)
         async with self._exclusively():
             current = await self._engine.read(lambda state: state.store.tables.bank_transfers.load_many(accounts))
             items = await read_items(self._engine, current)
-            due = [(it.transfer, it.account) for it in items if it.transfer and it.is_creditable]
+            answered = await find_answered_debits(self._engine, current)
+            due = [
+                (it.transfer, it.account)
+                for it in items
+                if it.transfer and it.is_creditable and it.transfer.id not in answered
+            ]
             await self._deposit(
                 [(it, account) for it, account in due if account == accounts[it.id]], actor, others
             )

@@ -5,7 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 from click.testing import CliRunner
 
-from interbank.errors import invalid_field
+from interbank.errors import FailedPrecondition, invalid_field
 from orchestrator.cli.money.payout_evidence import dismiss, resolve_debits
 from orchestrator.config.paths import init_folder
 from tests.support.lazy_names import replace_everywhere
@@ -29,3 +29,12 @@ def test_the_gateways_refusal_of_a_stated_amount_names_the_option(tmp_path, monk
     result = CliRunner().invoke(dismiss, arguments)
     assert (result.exit_code, field in result.stderr) == (2, False)
     assert all(text in result.stderr.splitlines()[-1] for text in ("--take-back", "must be another"))
+
+
+def test_the_command_adds_its_options_to_the_gateways_request_for_a_decision(tmp_path, monkeypatch):
+    replace_everywhere(monkeypatch, "orchestrator.admin.client.connect_gateway", connect := MagicMock())
+    connect().__enter__().call.side_effect = refusal = FailedPrecondition("decide")
+    connect().__exit__.return_value, refusal.reason = False, "RECALL_IN_PAYOUT"
+    result = CliRunner().invoke(dismiss, ["E1", "--reason=why", "--by=olga", "-f", str(init_folder(tmp_path)[0])])
+    [note] = result.exception.__notes__
+    assert all(option in note for option in ("--take-back", "--keep-payouts"))

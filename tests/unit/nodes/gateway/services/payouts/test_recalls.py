@@ -342,7 +342,15 @@ async def test_a_top_up_imported_after_its_unmarked_recall_is_left_to_staff(trea
     await treasury.upload(treasury.credit(debit_minor, is_credit=False))
     await dismiss(treasury, (await treasury.evidence()).entries[0].id, keep_payouts=True)
     await treasury.upload(treasury.credit(300))
-    assert balance(treasury) == 250
+    [listed] = (await treasury.call("ListUnmatchedTransfers")).transfers
+    [debit] = (await treasury.call("ListUnmatchedTransfers", id=listed.id)).recalled
+    chosen = {"id": listed.id, "account": "alice@HDFC"}
+    for method, fields in ("ResolveTransfer", chosen), ("ResolveTransfers", {"transfers": [chosen]}):
+        with pytest.raises(FailedPrecondition):
+            await treasury.call(method, **fields, **WHY)
+    assert (balance(treasury), debit.entry.amount_minor) == (250, debit_minor)
+    await treasury.call("ResolveTransfer", **chosen, despite_reversal=True, **WHY)
+    assert balance(treasury) == 550
 
 
 async def test_an_amount_is_not_stated_in_vain_while_her_money_is_in_a_run(treasury, top_ups):
