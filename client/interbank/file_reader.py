@@ -12,14 +12,7 @@ from interbank.file_rules import Payments, TooManyMistakes
 from interbank.lists.rows import Choices, Layout, ListError, WrongLength
 from interbank.lists.table import SplitAmount, Table, is_workbook
 from interbank.money import parse_amount
-from interbank.payment_files import (
-    REFERENCE_MAX,
-    Agent,
-    InvalidFile,
-    Mistake,
-    PaymentFile,
-    check_text,
-)
+from interbank.payment_files import REFERENCE_MAX, Agent, InvalidFile, Mistake, PaymentFile, check_text
 from interbank.sanitize import MEMO_MAX
 from interbank.text_files import EncodingError, open_text
 

@@ -8,13 +8,7 @@ from sys import intern
 from interbank import pain
 from interbank.money import PAYMENT_MAX, format_money, normalize_currency
 from interbank.names import normalize_account, normalize_bic, normalize_iban, normalize_user
-from interbank.payment_files import (
-    REFERENCE_MAX,
-    Instruction,
-    InvalidFile,
-    PaymentFile,
-    check_text,
-)
+from interbank.payment_files import REFERENCE_MAX, Instruction, InvalidFile, PaymentFile, check_text
 from interbank.sanitize import MEMO_MAX, quote
 
 

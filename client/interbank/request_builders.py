@@ -15,10 +15,7 @@ from interbank.enums import OUTCOMES, PAYMENT_KINDS, number_of
 from interbank.errors import InvalidArgument, invalid_field
 from interbank.models import PaymentOrder
 from interbank.money import normalize_currency
-from interbank.names import (
-    id_from_name,
-    split_name,
-)
+from interbank.names import id_from_name, split_name
 from interbank.v1 import payment_pb2 as pb
 
 HISTORY_PAGE_SIZE = 200

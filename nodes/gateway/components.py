@@ -84,7 +84,7 @@ class Components:
     A service is an attribute only if another part uses it. `_BUILDERS` builds the others.
     """
 
-    def __init__(  # noqa: PLR0913 - what outlives a term is passed by keyword
+    def __init__(  # noqa: PLR0913 - the services share this many parts
         self,
         options: GatewayOptions,
         engine: PaymentEngine,

@@ -16,9 +16,7 @@ from nodes.recovery.point_in_time.tables import TABLE_RULES, Source
 from nodes.recovery.point_in_time.withdrawals import repeat_withdrawals
 from nodes.recovery.replay import next_timeline, raise_epoch
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.gateway_tables import (
-    with_serial,
-)
+from nodes.storage.gateway_tables import with_serial
 from nodes.storage.interface import Database, GatewayStore
 from nodes.storage.registry_tables import RegistryWrites
 

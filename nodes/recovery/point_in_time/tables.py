@@ -10,10 +10,7 @@ from interbank.money import format_money
 from interbank.v1.webhook_pb2 import Grant
 from nodes.core.history.step_back import Repair
 from nodes.core.users.display_names import DisplayName
-from nodes.core.users.registry import (
-    User,
-    digest_password,
-)
+from nodes.core.users.registry import User, digest_password
 from nodes.core.users.webhooks import Endpoint
 from nodes.gateway.services.events.webhooks import explain_ended_grant
 from nodes.recovery.bank_transfers import take_bank_transfers_back

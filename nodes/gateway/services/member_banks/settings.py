@@ -14,18 +14,8 @@ from nodes.core.users.registry_log import APPLY_REASON, RegistryChange
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import (
-    KEY_RULE,
-    check_field,
-    is_key,
-    parse_actor,
-)
-from nodes.gateway.registry.live import (
-    describe_mail,
-    describe_second_approver,
-    secret_note,
-    start_note,
-)
+from nodes.gateway.fields import KEY_RULE, check_field, is_key, parse_actor
+from nodes.gateway.registry.live import describe_mail, describe_second_approver, secret_note, start_note
 from nodes.gateway.registry.queries import query_registry, require_applicable, write_note
 from nodes.gateway.services.member_banks.codec import banks_from_proto, provider_from_proto, providers_from_proto
 from nodes.rpc.context import current_caller

@@ -19,10 +19,7 @@ from nodes.core.users.registry import RegistryError, User, digest_password, iden
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import (
-    check_field,
-    parse_name,
-)
+from nodes.gateway.fields import check_field, parse_name
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.idempotency import KeyUse, check_key
 from nodes.gateway.registry.people import require_user
@@ -34,10 +31,7 @@ from nodes.gateway.services.users import actions, codec, openings
 from nodes.gateway.services.users.codec import parse_why
 from nodes.gateway.services.users.listing import UserLister
 from nodes.gateway.services.users.new_accounts import NewAccounts
-from nodes.gateway.services.users.task_progress import (
-    require_own_login,
-    require_resumable,
-)
+from nodes.gateway.services.users.task_progress import require_own_login, require_resumable
 from nodes.gateway.services.users.tasks import UserTasks
 from nodes.rpc.context import Caller, Context, current_caller, peer_host
 from nodes.storage.gateway_tables import save_payouts

@@ -15,18 +15,12 @@ from nodes.core.users.registry import User
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import (
-    PAGE_TOKEN_RULE,
-    check_field,
-    parse_name,
-)
+from nodes.gateway.fields import PAGE_TOKEN_RULE, check_field, parse_name
 from nodes.gateway.registry.people import find_users
 from nodes.gateway.registry.queries import query_registry
 from nodes.gateway.services.users import claims, codec, openings
 from nodes.gateway.services.users.codec import LAST_NAME, USERS_PAGE
-from nodes.gateway.services.users.task_progress import (
-    describe_task,
-)
+from nodes.gateway.services.users.task_progress import describe_task
 from nodes.rpc.context import current_caller
 
 _SEARCH_MAX = 200

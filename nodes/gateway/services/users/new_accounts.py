@@ -13,9 +13,7 @@ from nodes.core.users.registry import User, UserAccount
 from nodes.gateway.access import Access
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import (
-    check_field,
-)
+from nodes.gateway.fields import check_field
 from nodes.gateway.services.users import codec
 from nodes.rpc.errors import FailedPrecondition
 

@@ -8,12 +8,7 @@ from interbank.v1 import admin_pb2_grpc, checkout_pb2
 from nodes.core.models import BY_OPERATOR
 from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import (
-    check_field,
-    parse_actor,
-    parse_name,
-    parse_reason,
-)
+from nodes.gateway.fields import check_field, parse_actor, parse_name, parse_reason
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.people import require_user
 from nodes.gateway.registry.queries import query_registry

@@ -16,14 +16,8 @@ from nodes.core.users.registry_log import APPLY_REASON
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.fields import (
-    check_field,
-    parse_actor,
-)
-from nodes.gateway.registry.live import (
-    changed_merchants,
-    check_names,
-)
+from nodes.gateway.fields import check_field, parse_actor
+from nodes.gateway.registry.live import changed_merchants, check_names
 from nodes.gateway.registry.queries import query_registry, require_applicable, write_note
 from nodes.gateway.services.users import codec
 from nodes.gateway.services.users.codec import LAST_NAME, USERS_PAGE
