@@ -114,6 +114,10 @@ class InvalidFile(InvalidArgument):
         violations = [(f"line {each.line}", each.message) for each in self.mistakes]
         super().__init__("\n".join(map(": ".join, violations)), violations)
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, pickle would pass the message in place of the mistakes.
+        return type(self), (self.mistakes, self.name, self.format), vars(self)
+
     def report(self) -> bytes | None:
         """Return an ISO 20022 pain.002 status report that rejects the file and lists its mistakes.
 

@@ -133,14 +133,16 @@ def test_a_rejected_certificate_is_not_a_rejected_payment():
 
 def test_every_error_of_the_library_can_be_pickled():
     """An error that cannot be unpickled leaves a pool of processes waiting forever."""
-    named = [*vars(client).values(), *vars(client.errors).values()]
+    named = [*(getattr(client, name) for name in client.__all__), *vars(client.errors).values()]
     kinds = {kind for kind in named if isinstance(kind, type) and issubclass(kind, Exception)}
+    about_files = {client.InvalidFile, client.DuplicateFile}
     for error in [
         InvalidArgument("message", [("memo", "long")]),
-        *(kind("message") for kind in kinds - {InvalidArgument}),
+        *(kind([(2, "AM12", "message")], "salaries", "csv") for kind in about_files),
+        *(kind("message") for kind in kinds - about_files - {InvalidArgument}),
     ]:
         again = pickle.loads(pickle.dumps(error))
-        assert (type(again), str(again), vars(again)) == (type(error), "message", vars(error))
+        assert (type(again), str(again), vars(again)) == (type(error), str(error), vars(error))
 
 
 def test_a_message_from_a_bank_is_attributed_to_it():
