@@ -1,6 +1,7 @@
 """Payment groups: several payments from one account, called *legs*, of which either all commit or none does."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
 from uuid import UUID
@@ -8,8 +9,10 @@ from uuid import UUID
 from interbank.arguments import key_text, new_payment_id, parse_key
 from interbank.connection import REQUEST_BYTES_MAX
 from interbank.enums import OUTCOMES, REASONS, OutcomeName, require_known_outcome
-from interbank.errors import InvalidArgument, invalid_field
+from interbank.errors import InvalidArgument, NotFound, invalid_field
 from interbank.group_ids import (
+    GROUP_ID_PREFIX,
+    GROUP_ID_RULE,
     LEGS_MAX,
     LEGS_MIN,
     format_group_id,
@@ -174,6 +177,20 @@ def group_lookup_request(name: UUID | str, user: str) -> pb.GetPaymentGroupReque
     if isinstance(name, str) and parse_group_id(name):
         return pb.GetPaymentGroupRequest(group_id=name, user=user)
     return pb.GetPaymentGroupRequest(idempotency_key=_parse_group_key(name), user=user)
+
+
+@contextmanager
+def refusing_mistyped_group_id(name: UUID | str) -> Iterator[None]:
+    """Raise `InvalidArgument` in place of `NotFound`, if ``name`` only resembles the ID of a group.
+
+    Any text is a valid key, but "not found" for a mistyped ID would invite the caller to pay again.
+    """
+    try:
+        yield
+    except NotFound:
+        if str(name).startswith(GROUP_ID_PREFIX) and not parse_group_id(str(name)):
+            raise invalid_field("group_id", GROUP_ID_RULE) from None
+        raise
 
 
 def _parse_group_key(key: UUID | str) -> str:

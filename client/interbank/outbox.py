@@ -4,6 +4,8 @@
 order in which they were saved. A program can mark each outcome that it has processed with `Outbox.acknowledge`, so
 that it can find the unprocessed outcomes after a crash.
 
+A payment group is one item, so it is saved, sent, cancelled and settled as a whole.
+
 Several processes can share an outbox. Each operation opens the file with an exclusive lock, and the other
 processes wait for that lock.
 """
@@ -25,6 +27,8 @@ import apsw
 from interbank.arguments import parse_name
 from interbank.errors import IdempotencyConflict
 from interbank.failpoints import failpoint
+from interbank.group_ids import parse_group_id
+from interbank.groups import GroupOrder
 from interbank.models import PaymentOrder
 from interbank.names import fold_user, id_from_name, split_transaction_id, transaction_id_from_key
 
@@ -37,8 +41,8 @@ No connection buffers data for longer.
 
 _LOCK_TIMEOUT_S = 10.0
 _VFS_WRITE_BYTES_MAX = 64 * 1024
-_SCHEMA_VERSION = 6
-_SCHEMA = """
+_SCHEMA_VERSION = 7
+_SCHEMA_6 = """
 CREATE TABLE item (
     number INTEGER PRIMARY KEY,
     user TEXT NOT NULL,
@@ -62,9 +66,19 @@ CREATE TABLE item (
 CREATE INDEX item_waiting ON item (user, number) WHERE state <= 2;
 CREATE INDEX item_unacknowledged ON item (user, saved_at) WHERE is_acknowledged = 0;
 """
+_ADD_GROUPS = """
+ALTER TABLE item ADD COLUMN group_id TEXT NOT NULL DEFAULT '';
+ALTER TABLE item ADD COLUMN legs TEXT NOT NULL DEFAULT '';
+ALTER TABLE item ADD COLUMN failed_leg INTEGER;
+"""
+"""The row of a group has its total, no payee, and its legs as a JSON array with the columns of each payment."""
+_SCHEMA = _SCHEMA_6 + _ADD_GROUPS
+_UPGRADES = {0: _SCHEMA, 6: _ADD_GROUPS}
+"""What brings a new or an older file up to date, by its version. An older library refuses the result."""
 _DETAILS = "payer_account, payee_account, amount_minor, currency, memo, end_to_end_id, creditor_reference"
 """The fields of `PaymentOrder` between its id and its metadata, in its order."""
-_COLUMNS = f"user, state, reason, saved_at, payment_id, idempotency_key, metadata, {_DETAILS}"
+_REQUEST_COLUMNS = f"group_id, legs, payment_id, idempotency_key, metadata, {_DETAILS}"
+_COLUMNS = f"user, state, reason, saved_at, failed_leg, {_REQUEST_COLUMNS}"
 _ONE = "WHERE user = ? AND payment_id = ?"
 
 
@@ -119,22 +133,31 @@ class PriorState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class OutboxItem:
-    """A payment that is stored in an `Outbox`, together with its state at the time when it was read."""
+    """A payment or a payment group that is stored in an `Outbox`, with its state at the time when it was read."""
 
     user: str
     """The name of the user who makes the payment, in lower case."""
-    request: PaymentOrder
-    """The payment order that is sent to the gateway."""
+    request: PaymentOrder | GroupOrder
+    """The order that is sent to the gateway."""
     state: OutboxState
     """The progress of the payment, or its final outcome."""
     reason: str
     """Why the payment has not been committed, as a decline reason or an error message. It may be empty."""
     saved_at: float
     """The time at which the payment was saved, in seconds since the Unix epoch."""
+    failed_leg: int | None = None
+    """For a declined group, the index of the leg to which ``reason`` applies, counted from 0."""
+
+    @property
+    def payments(self) -> tuple[PaymentOrder, ...]:
+        """The legs of a group, or else the only payment."""
+        return self.request.legs if isinstance(self.request, GroupOrder) else (self.request,)
 
     @property
     def transaction_id(self) -> str:
-        """The transaction ID of the payment, which is known even before the gateway has received the payment."""
+        """The transaction ID of a payment, or the ID of a group. It is known even before the item is sent."""
+        if isinstance(self.request, GroupOrder):
+            return self.request.group_id
         return transaction_id_from_key(self.request.payment_id, self.user)
 
 
@@ -165,12 +188,12 @@ class Outbox:
         self._clock = clock
         self._uptime = uptime
 
-    def save(self, user: str, request: PaymentOrder) -> OutboxItem:
-        """Store a payment in the outbox. Call this before the payment's first attempt.
+    def save(self, user: str, request: PaymentOrder | GroupOrder) -> OutboxItem:
+        """Store a payment or a payment group in the outbox. Call this before its first attempt.
 
         Args:
             user: The name of the user who makes the payment.
-            request: The payment to store.
+            request: The payment or the group to store.
 
         Returns:
             The new item, or the existing item if the same payment has already been saved.
@@ -179,9 +202,7 @@ class Outbox:
             IdempotencyConflict: The user has already saved a different payment with the same idempotency key.
             InvalidArgument: A field of the payment has the wrong type or is out of range.
         """
-        message = request.to_proto()  # also normalizes, for example a memo of None
-        details = [getattr(message, name) for name in _DETAILS.split(", ")]
-        columns = message.payment_id, message.idempotency_key, json.dumps(dict(message.metadata)), *details
+        columns = _request_to_columns(request)
         request = _request_from_columns(*columns)
         user = fold_user(user)
         item = OutboxItem(user, request, OutboxState.NEVER_SENT, "", self._clock())
@@ -194,7 +215,7 @@ class Outbox:
                 return known
             failpoint("client.outbox.before-save")
             connection.execute(
-                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",  # noqa: S608 - a constant
+                f"INSERT INTO item ({_COLUMNS}) VALUES (?, ?, ?, ?, NULL{', ?' * len(columns)})",  # noqa: S608 - a constant
                 (user, int(item.state), item.reason, item.saved_at, *columns),
             )
             failpoint("client.outbox.after-save")
@@ -242,11 +263,11 @@ class Outbox:
         return self._set(item, state, reason, None)
 
     def cancel(self, user: str, key: UUID | str) -> OutboxItem:
-        """Cancel a payment that has never been sent.
+        """Cancel a payment or a whole group that has never been sent.
 
         Args:
             user: The name of the user who saved the payment.
-            key: The payment's idempotency key, payment ID or transaction ID.
+            key: The item's idempotency key, payment ID or `OutboxItem.transaction_id`.
 
         Returns:
             The cancelled item.
@@ -254,7 +275,8 @@ class Outbox:
         Raises:
             CannotCancel: The payment is not in the outbox, has already been sent, or is already final.
         """
-        user, payment_id = fold_user(user), _own_payment_id(user, key)
+        user, payment_id = fold_user(user), self._find_payment_id(user, key)
+        name = key if parse_group_id(str(key)) else id_from_name(key)
         with self._open() as connection:
             connection.execute(
                 "UPDATE item SET state = ?, reason = 'cancelled by the user'"
@@ -263,12 +285,12 @@ class Outbox:
             )
             is_done = connection.changes() == 1
             failpoint("client.outbox.after-cancel")
-        item = self.find(user, payment_id)
+        item = self.find(user, payment_id) if payment_id else None
         if item is None:
-            raise CannotCancel(f"there is no payment {id_from_name(key)} of {user} in the outbox")
+            raise CannotCancel(f"there is no payment {name} of {user} in the outbox")
         if not is_done:
             why = "is already final" if item.state.is_final else "was sent, and its outcome is not known yet"
-            raise CannotCancel(f"payment {id_from_name(key)} cannot be cancelled: it {why}")
+            raise CannotCancel(f"payment {name} cannot be cancelled: it {why}")
         return item
 
     def acknowledge(self, item: OutboxItem) -> None:
@@ -300,8 +322,8 @@ class Outbox:
         return self._select(clauses, (user, self._clock() - EXPIRES_AFTER_S))
 
     def find(self, user: str, key: UUID | str) -> OutboxItem | None:
-        """Return the user's item with this idempotency key, payment ID or transaction ID, or else None."""
-        return next(iter(self._select(_ONE, (fold_user(user), _own_payment_id(user, key)))), None)
+        """Return the user's item with this idempotency key, payment ID, transaction ID or group ID, or None."""
+        return next(iter(self._select(_ONE, (fold_user(user), self._find_payment_id(user, key)))), None)
 
     def items(self, user: str, limit: int = 50) -> list[OutboxItem]:
         """Return a user's newest ``limit`` items, plus any older items that are not final, oldest first."""
@@ -366,12 +388,20 @@ class Outbox:
             if state is OutboxState.UNKNOWN and self.is_expired(replace(item, state=earlier.state)):
                 return PriorState(OutboxState.EXPIRED, None)
             connection.execute(
-                "UPDATE item SET state = ?, reason = ?, sent_at = ?"
+                "UPDATE item SET state = ?, reason = ?, sent_at = ?, failed_leg = ?"
                 " WHERE user = ? AND payment_id = ? AND state <= 2",
-                (int(state), reason, sent_at, *key),
+                (int(state), reason, sent_at, item.failed_leg, *key),
             )
             failpoint("client.outbox.after-update")
         return earlier
+
+    def _find_payment_id(self, user: str, name: UUID | str) -> str:
+        """Return the payment id for a key, a transaction id or a group id. It is empty for another user's id."""
+        if parse_group_id(str(name)):
+            for item in self._select("WHERE user = ? AND group_id = ?", (fold_user(user), name)):
+                return item.request.payment_id
+        payment_id, initiator = split_transaction_id(parse_name(name))
+        return payment_id if initiator in ("", fold_user(user)) else ""
 
     def _select(self, clauses: str, bindings: tuple[Any, ...]) -> list[OutboxItem]:
         if not self.path.exists():
@@ -400,11 +430,36 @@ class Outbox:
 
 def _select_items(connection: apsw.Connection, clauses: str, bindings: tuple[Any, ...]) -> Iterator[OutboxItem]:
     rows: Any = connection.execute(f"SELECT {_COLUMNS} FROM item {clauses}", bindings)  # noqa: S608 - constants
-    for user, state, reason, saved_at, *request in rows:
-        yield OutboxItem(user, _request_from_columns(*request), OutboxState(state), reason, saved_at)
+    for user, state, reason, saved_at, failed_leg, *request in rows:
+        yield OutboxItem(user, _request_from_columns(*request), OutboxState(state), reason, saved_at, failed_leg)
 
 
-def _request_from_columns(payment_id: str, key: str, metadata: str, *details: Any) -> PaymentOrder:
+def _request_to_columns(request: PaymentOrder | GroupOrder) -> tuple[Any, ...]:
+    """Return the values of `_REQUEST_COLUMNS`. Raises `InvalidArgument`."""
+    if isinstance(request, PaymentOrder):
+        return "", "", *_payment_to_columns(request)
+    # A group that was not made by `create` could be too large to send, and would block the queue for ever.
+    group = GroupOrder.create(request.legs, idempotency_key=request.idempotency_key or request.payment_id)
+    key = group.idempotency_key or group.payment_id
+    total = PaymentOrder(key, group.payer_account, "", group.amount_minor, group.currency)
+    return group.group_id, json.dumps([*map(_payment_to_columns, group.legs)]), *_payment_to_columns(total)
+
+
+def _request_from_columns(group_id: str, legs: str, *columns: Any) -> PaymentOrder | GroupOrder:
+    order = _payment_from_columns(*columns)
+    if not group_id:
+        return order
+    payments = [_payment_from_columns(*leg) for leg in json.loads(legs)]
+    return GroupOrder.from_valid_legs(order.payment_id, order.idempotency_key, payments)
+
+
+def _payment_to_columns(payment: PaymentOrder) -> tuple[Any, ...]:
+    message = payment.to_proto()  # also normalizes, for example a memo of None
+    details = [getattr(message, name) for name in _DETAILS.split(", ")]
+    return message.payment_id, message.idempotency_key, json.dumps(dict(message.metadata)), *details
+
+
+def _payment_from_columns(payment_id: str, key: str, metadata: str, *details: Any) -> PaymentOrder:
     arguments: tuple[Any, ...] = key or payment_id, *details, json.loads(metadata)
     return PaymentOrder(*arguments)
 
@@ -435,10 +490,10 @@ def _connect(path: Path) -> apsw.Connection:
 
 
 def _initialize(connection: apsw.Connection, path: Path) -> None:
-    """Take the exclusive lock, make commits durable, and create the schema."""
+    """Take the exclusive lock, make commits durable, and create or upgrade the schema."""
     connection.pragma("locking_mode", "EXCLUSIVE")
     version = connection.pragma("user_version")
-    if version not in (0, _SCHEMA_VERSION):
+    if version not in (*_UPGRADES, _SCHEMA_VERSION):
         raise OutboxError(
             f"the outbox {path} has schema version {version}, and this program needs {_SCHEMA_VERSION}:"
             " send its payments with the version that wrote it, then move it away"
@@ -448,8 +503,8 @@ def _initialize(connection: apsw.Connection, path: Path) -> None:
     connection.pragma("synchronous", "FULL")
     connection.execute("BEGIN EXCLUSIVE")
     _rewrite_wal(connection)
-    if not connection.pragma("user_version"):  # read again, now under the exclusive lock
-        connection.execute(_SCHEMA)
+    if upgrade := _UPGRADES.get(connection.pragma("user_version")):  # read again, now under the exclusive lock
+        connection.execute(upgrade)
         connection.pragma("user_version", _SCHEMA_VERSION)
     connection.execute("COMMIT")
     connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
@@ -470,9 +525,3 @@ def _rewrite_wal(connection: apsw.Connection) -> None:
             wal.xSync(apsw.SQLITE_SYNC_FULL)
     finally:
         wal.xClose()
-
-
-def _own_payment_id(user: str, name: UUID | str) -> str:
-    """Return the payment id for a key or a transaction id. It is empty for the transaction of another user."""
-    payment_id, initiator = split_transaction_id(parse_name(name))
-    return payment_id if initiator in ("", fold_user(user)) else ""

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from threading import Event
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tenacity import (
     Retrying,
@@ -44,6 +44,7 @@ from interbank.errors import (
     Unavailable,
 )
 from interbank.failpoints import failpoint
+from interbank.groups import GroupOrder, GroupView
 from interbank.models import PaymentResult
 from interbank.money import format_money
 from interbank.names import fold_user
@@ -51,6 +52,8 @@ from interbank.outbox import Outbox, OutboxError, OutboxItem, OutboxState, Prior
 from interbank.retry import is_transient, wait_for_retry_info
 
 BACKOFF = wait_random_exponential(multiplier=0.2, max=5.0)
+
+type _Answer = PaymentResult | GroupView | ClientError
 
 _LOCK_POLL_S = 0.05
 _ENDED_UNSENT = "the payment was already final, so it was not sent"
@@ -67,10 +70,11 @@ _NOT_STARTED = (NotStarted, Unauthenticated, TlsError, ClientClosed, _Insufficie
 
 
 class Disposition(NamedTuple):
-    """The final ``state`` to record for an item, or None to retry it, and the reason."""
+    """The final ``state`` to record for an item, or None to retry it, the reason, and a group's failed leg."""
 
     state: OutboxState | None
     reason: str
+    failed_leg: int | None = None
 
 
 class DeliveryError(Exception):
@@ -83,30 +87,32 @@ class DeliveryError(Exception):
 class _Retry(Exception):
     """The attempt has not settled the item."""
 
-    def __init__(self, answer: PaymentResult | ClientError) -> None:
+    def __init__(self, answer: _Answer) -> None:
         self.retry_after_s = answer.retry_after_s if isinstance(answer, ClientError) else None
 
 
-def classify(answer: PaymentResult | ClientError) -> Disposition:
+def classify(answer: _Answer) -> Disposition:
     """Decide what the result of an attempt means for its outbox item.
 
     The returned state is final only if the result proves that the payment has been decided or will never be made.
     Raises `DeliveryError` if delivery must stop.
     """
     match answer:
-        case PaymentResult(outcome="committed"):
+        case PaymentResult(outcome="committed") | GroupView(outcome="committed"):
             return Disposition(OutboxState.COMMITTED, "")
         case PaymentResult(outcome="declined", reason=reason):
             return Disposition(OutboxState.DECLINED, reason)
+        case GroupView(outcome="declined", reason=reason, failed_leg=failed_leg):
+            return Disposition(OutboxState.DECLINED, reason, failed_leg)
         case Rejected():
             return Disposition(OutboxState.REJECTED, _describe(answer))
-        case PaymentResult() | Unavailable() | OutcomeUnknown() | Internal():
+        case PaymentResult() | GroupView() | Unavailable() | OutcomeUnknown() | Internal():
             return Disposition(None, _describe(answer))
         case _:
             raise DeliveryError(_describe(answer)) from answer
 
 
-def _describe(answer: PaymentResult | ClientError) -> str:
+def _describe(answer: _Answer) -> str:
     # Without the error's advice, which is about one attempt: the item's state covers all of them.
     return answer.message if isinstance(answer, ClientError) else f"the payment is {answer.outcome}"
 
@@ -223,7 +229,7 @@ class OutboxSender:
         if earlier.state.is_final:
             return replace(item, state=earlier.state, reason=_ENDED_UNSENT)
         failpoint("client.sender.after-mark-sent")
-        answer: PaymentResult | ClientError
+        answer: _Answer
         self.last_error = None
         try:
             answer = self._send(item, earlier)
@@ -234,23 +240,25 @@ class OutboxSender:
         if isinstance(answer, _NOT_STARTED):
             self._outbox.unmark_sent(item, earlier)
             current = earlier.state
-        state, reason = classify(answer)
+        state, reason, failed_leg = classify(answer)
         if state is OutboxState.REJECTED and earlier.state is OutboxState.UNKNOWN:
-            state, reason = self._check_prior_attempt(item, earlier, reason)
+            state, reason, failed_leg = self._check_prior_attempt(item, earlier, reason)
             if state is None:
                 self._outbox.unmark_sent(item, earlier)
         if state is not None:
-            return self._settle(item, state, reason)
+            return self._settle(replace(item, failed_leg=failed_leg), state, reason)
         item = replace(item, state=current, reason=reason)
         if isinstance(answer, DataLoss):
             return item
         self._report(item, reason)
         raise _Retry(answer)
 
-    def _send(self, item: OutboxItem, earlier: PriorState) -> PaymentResult:
+    def _send(self, item: OutboxItem, earlier: PriorState) -> PaymentResult | GroupView:
         if self._client.api_key_id and not self._is_new(item):
             self._require_daily_limit(item, earlier)
         try:
+            if isinstance(item.request, GroupOrder):
+                return self._client.send_group(item.request, as_user=item.user)
             return self._client.send(item.request, as_user=item.user)
         except PermissionDenied:
             if self._client.api_key_id:  # a refusal of the key is not a rejection of the payment
@@ -260,11 +268,11 @@ class OutboxSender:
 
     def _require_daily_limit(self, item: OutboxItem, earlier: PriorState) -> None:
         """Hold back a payment that the key's limit would decline, because a decline is final for its id."""
-        order = item.request
+        order, first = item.request, item.payments[0]  # The legs of a group are decided together.
         with _checking_key():
             left_minor = self._client.daily_limit_left_minor()
             # The payment itself may have used up the limit. Repeating it then only returns its outcome.
-            if left_minor is None or order.amount_minor <= left_minor or self._client.has_outcome(order):
+            if left_minor is None or order.amount_minor <= left_minor or self._client.has_outcome(first):
                 return
         amount, left = (format_money(minor, order.currency) for minor in (order.amount_minor, left_minor))
         cause = f"a queued payment of {amount} exceeds the {left} that the API key may still pay today"
@@ -276,8 +284,9 @@ class OutboxSender:
         """Look up a rejected item whose earlier attempt may have been accepted, or may still arrive."""
         # Evaluated first: the response describes the moment of the lookup, however late it is read.
         may_arrive = self._outbox.may_be_in_flight(earlier)
+        look_up = self._client.get_payment_group if isinstance(item.request, GroupOrder) else self._client.payment
         try:
-            view = self._client.payment(item.transaction_id, item.user)
+            view: Any = look_up(item.transaction_id, item.user)
         except NotFound:
             if may_arrive:
                 return Disposition(None, f"{reason}; an earlier attempt got no response and may still arrive")
@@ -288,6 +297,8 @@ class OutboxSender:
         if not view.fulfills(item.request):
             # Another payment has this id, but while it is pending it may still release it.
             return Disposition(None if view.outcome == "pending" else OutboxState.REJECTED, reason)
+        if isinstance(view, GroupView):
+            return classify(view)
         return classify(PaymentResult(view.payment_id, view.outcome, view.reason, replayed=True))
 
     def _expire(self, item: OutboxItem) -> OutboxItem:

@@ -163,7 +163,8 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
     if item := evidence.item:
         request = item.request
         amount = format_money(request.amount_minor, request.currency)
-        text = f"saved in the outbox: {amount} from {request.payer_account} to {request.payee_account}"
+        payees = ", ".join(payment.payee_account for payment in item.payments)
+        text = f"saved in the outbox: {amount} from {request.payer_account} to {payees}"
         yield TimelineEvent(int(item.saved_at * 1_000_000), "client", text)
     if trace := evidence.trace:
         payment = trace.payment

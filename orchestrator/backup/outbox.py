@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from interbank import Outbox, OutboxError
-from nodes.core.validation import format_payment_id
+from interbank import Outbox, OutboxError, OutboxState
+from nodes.core.validation import parse_payment_id
 from nodes.recovery.copies import extracted, name_copy
 from nodes.recovery.manifest import OUTBOX, Backup, BackupError
 from nodes.recovery.roll_forward import RecoveryOrder
@@ -17,7 +17,6 @@ from nodes.recovery.survey import State, Step
 from nodes.storage import SqliteDatabase
 from nodes.storage.copy import pages
 from nodes.storage.interface import Database
-from orchestrator.admin.money.audit import read_receipts
 
 
 def recover_outbox(path: Path, backups: Sequence[Backup], order: RecoveryOrder) -> Step:
@@ -45,14 +44,20 @@ async def forget_dropped(path: Path, gateway: Database) -> None:
     """Remove the outcomes that the gateway no longer has from the shell's outbox, or every audit would fail."""
     database = SqliteDatabase(path)
     try:
-        receipts = [receipt.key for receipt in read_receipts(path) if receipt.outcome] if database.exists() else []
+        items = Outbox(path).all_items()
     except OutboxError:
         return
+    decided = {
+        (parse_payment_id(payment.payment_id), item.user): (item.user, item.request.payment_id)
+        for item in items
+        if item.state in (OutboxState.COMMITTED, OutboxState.DECLINED)
+        for payment in item.payments
+    }
     dropped: list[tuple[str, str]] = []
     async with await gateway.open_gateway() as store:
-        for keys in pages(receipts):
+        for keys in pages(list(decided)):
             unknown = set(keys).difference(await store.load_decisions(keys))
-            dropped += [(user, format_payment_id(payment_id)) for payment_id, user in unknown]
+            dropped += [decided[key] for key in unknown]
     if dropped:
         with database.staging() as staged:
             Outbox(path).copy_to(staged.path, without=dropped)

@@ -13,7 +13,7 @@ logout                            Log out.
 quit                              Leave the shell.
 
 statement, watch                  Print statements, or follow new payments.
-pay-file                          Make all payments in a file.
+pay-group, pay-file               Pay several payees at once, or from a file.
 authorize, capture, void          Reserve money, then collect or release it.
 approve, mandate                  Pay a merchant's request, or manage mandates.
 request, charge                   Collect money as a merchant.
@@ -51,6 +51,16 @@ pay USER@BANK AMOUNT from BANK [memo "..."] [id KEY] [--force]
       id KEY     Set an idempotency key of your choice. The payment is made
                  only once, however often you run the command with this key.
       --force    Pay even if this looks like a repeat of an earlier payment.""",
+    "pay-group": """\
+pay-group USER@BANK AMOUNT [memo "..."] and USER@BANK AMOUNT ... from BANK
+    Make 2 to 100 payments from your account at a bank, so that either all of
+    them are made or none is. Each payment is called a leg of the group.
+    Example: pay-group bob@HDFC 100 memo "rent" and charlie@SBI 50 from ICICI
+    These options can follow the bank:
+      memo "..." Set the memo of every leg that has none of its own.
+      id KEY     Set an idempotency key of your choice. The group is paid
+                 only once, however often you run the command with this key.
+      --force    Pay even if this looks like a repeat of an earlier group.""",
     "pay-file": """\
 pay-file FILE [id KEY] [OPTIONS]
     Make all payments in a workbook, a CSV file or a pain.001 file. The first
@@ -68,7 +78,7 @@ outbox ls
 outbox send
     Try to send your queued payments now.
 outbox cancel ID
-    Cancel a queued payment that has never been sent.
+    Cancel a queued payment, or a whole group, that has never been sent.
 
 To learn why the gateway is unavailable, run `cluster status`. The network
 errors themselves are in logs/shell.log.""",
@@ -93,7 +103,7 @@ history [OPTIONS]
 {_FOR_AUDITORS}""",
     "payment": f"""\
 payment ID
-    Show one payment. ID is its transaction ID or your idempotency key.
+    Show one payment or payment group, by its ID or your idempotency key.
 
 {_FOR_AUDITORS}""",
     "statement": f"""\

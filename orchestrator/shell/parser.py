@@ -18,6 +18,7 @@ from interbank.api_key_format import contains_api_key
 from interbank.api_keys import SCOPES, SCOPES_RULE
 from interbank.checkout import RequestStatus
 from interbank.errors import InvalidArgument
+from interbank.group_ids import LEGS_MAX, LEGS_MIN
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -108,6 +109,15 @@ class Pay:
     amount: str
     from_bank: str
     memo: str
+    key: str = ""
+    is_forced: bool = False
+
+
+@dataclass(frozen=True)
+class PayGroup:
+    """Make several payments from one account, so that either all of them are made or none is."""
+
+    legs: tuple[Pay, ...]
     key: str = ""
     is_forced: bool = False
 
@@ -269,7 +279,7 @@ class ShowHistory:
 
 @dataclass(frozen=True)
 class ShowPayment:
-    """Show one payment. ``key`` is its transaction ID or its idempotency key."""
+    """Show one payment or payment group. ``key`` is its ID or its idempotency key."""
 
     key: str
     user: str = ""
@@ -330,13 +340,16 @@ class MenuChoice:
     number: int
 
 
-Order = Pay | Authorize | FollowOn
-"""The commands that start a single transaction."""
+Queued = Pay | PayGroup
+"""The commands whose payments go through the outbox."""
+Order = Queued | Authorize | FollowOn
+"""The commands that start a single transaction or a payment group."""
 CheckoutCommand = CreateRequest | ShowRequest | CancelRequest | ListRequests | ListMandates | RevokeMandate
 Command = (
     Simple
     | LogIn
     | Pay
+    | PayGroup
     | PayFile
     | Authorize
     | FollowOn
@@ -504,6 +517,33 @@ def _parse_pay(verb: str, words: list[str]) -> Command:
     if "for" not in options:
         return payment if verb == "pay" else Authorize(payment)
     return Authorize(payment, _parse_duration(options["for"]))
+
+
+def _parse_pay_group(words: list[str]) -> Command:
+    usage = 'write: pay-group bob@HDFC 100 memo "rent" and charlie@SBI 50 from ICICI'
+    legs: list[tuple[str, str, str | None]] = []
+    separator = "and"
+    while separator == "and":
+        leg = f"leg {len(legs) + 1}"
+        amount = list(takewhile(lambda word: word.lower() not in ("memo", "and", "from"), words[1:]))
+        if not amount:
+            raise ParseError(f"{leg} needs a payee and an amount; {usage}")
+        payee, memo, words = words[0], None, words[1 + len(amount) :]
+        if len(words) > 1 and words[0].lower() == "memo":
+            memo, words = words[1], words[2:]
+        if len(words) < 2 or (separator := words[0].lower()) not in ("and", "from") or "@" in "".join(amount):
+            raise ParseError(f"{leg} must be followed by `and` with a payee, or by `from` with your bank; {usage}")
+        try:
+            legs.append((parse_account(payee), _join_amount(amount), memo))
+        except ParseError as error:
+            raise ParseError(f"{leg}: {error}") from error
+        words = words[1:]
+    if not LEGS_MIN <= len(legs) <= LEGS_MAX:
+        raise ParseError(f"a group needs {LEGS_MIN} to {LEGS_MAX} payments, but this has {len(legs)}; {usage}")
+    bank, options = parse_bank(words[0]), _parse_options(words[1:], ("memo", "id", "--force"), "the bank")
+    shared = options.get("memo", "")
+    payments = tuple(Pay(payee, amount, bank, shared if memo is None else memo) for payee, amount, memo in legs)
+    return PayGroup(payments, _parse_id_option(options), is_forced="--force" in options)
 
 
 def _parse_duration(text: str) -> timedelta:
@@ -792,6 +832,7 @@ _PARSERS: dict[str, Callable[[list[str]], Command]] = {
     "balance": _parse_balance,
     **{verb: partial(_parse_pay, verb) for verb in ("pay", "authorize")},
     **{verb: partial(_parse_follow_on, verb) for verb in ("refund", "capture", "void")},
+    "pay-group": _parse_pay_group,
     "pay-file": _parse_pay_file,
     "approve": _parse_approve,
     "request": _parse_request,
@@ -826,6 +867,7 @@ _KEYWORDS = {
     "logout": ("everywhere",),
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),
+    "pay-group": ("and", "from", "memo", "id", "--force"),
     "pay-file": ("id", "--dry-run", "--force", "--report", "--encoding"),
     "authorize": ("from", "for", "memo", "id", "--force"),
     **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id", "--force")),
@@ -842,7 +884,7 @@ def complete(line: str, banks: Iterable[str]) -> list[str]:
     if before:
         command = before.split()[0].lower()
         user, at, _ = word.rpartition("@")
-        has_bank = command in ("balance", "pay", "authorize", "approve", "request")
+        has_bank = command in ("balance", "pay", "pay-group", "authorize", "approve", "request")
         accounts = [f"{user}{at}{bank}" for bank in banks] if has_bank else []
         candidates = (*_KEYWORDS.get(command, ()), *accounts)
     return [each for each in candidates if each.lower().startswith(word.lower())]

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from interbank import Outbox, OutboxError, OutboxItem, OutboxState, PaymentOrder
+from interbank import GroupOrder, Outbox, OutboxError, OutboxItem, OutboxState, PaymentOrder
 from interbank.failpoints import failpoint
 
 
@@ -53,14 +53,14 @@ class PendingPayments:
         if is_news:
             self.on_final(item)
 
-    def cancel(self, payment_id: str) -> OutboxItem:
+    def cancel(self, key: str) -> OutboxItem:
         """Cancel a payment that was never sent. Raises `CannotCancel`."""
         with self._lock:
-            item = self._outbox.cancel(self._user, payment_id)
+            item = self._outbox.cancel(self._user, key)
             self._items.pop(item.request.payment_id, None)
         return item
 
-    def save_current(self, request: PaymentOrder) -> OutboxItem:
+    def save_current(self, request: PaymentOrder | GroupOrder) -> OutboxItem:
         """Save a new payment in the outbox, and make it the current one."""
         self._current_id = request.payment_id
         failpoint("client.payment.before-save")

@@ -178,6 +178,26 @@ def test_a_script_that_is_killed_and_run_again_pays_once(cluster, number):
     assert (output.count(transaction_id) > 1, output.count(number.name)) == (True, 1)
 
 
+def test_a_group_without_a_response_survives_its_shell_and_is_paid_once(cluster):
+    line = "pay-group bob@HDFC 71 and charlie@SBI 72 from ICICI memo bonus id bonuses"
+    before = cluster.shell_json("alice", "balance ICICI")["balances"][0]["posted_minor"]
+    with shell_with_unanswered_payment(cluster, "alice", line) as (_, outbox):
+        [group_id] = (item.transaction_id for item in outbox.waiting("alice"))
+    cluster.run("chaos", "resume", "gateway")
+    [sent] = cluster.shell_json("alice", "outbox send")["outbox"]
+    assert (sent["group_id"], sent["state"]) == (group_id, "committed")
+    declined = cluster.shell("alice", "pay-group bob@HDFC 1 and nobody@SBI 2 from ICICI", expect=3)
+    assert "leg 2 (₹2.00 to nobody@SBI)" in declined
+    cluster.run("audit")  # It compares each leg in the outbox with the gateway's record.
+    outbox.path.unlink()
+    assert "amount of leg 2" in cluster.shell("alice", line.replace("72", "73"), expect=1)
+    assert cluster.shell_json("alice", line)["payment"] == sent
+    for name in ("bonuses", group_id):
+        legs = cluster.shell_json("alice", f"payment {name}")["group"]["legs"]
+        assert [leg["transaction_id"] for leg in legs] == [leg["transaction_id"] for leg in sent["legs"]]
+    assert before - cluster.shell_json("alice", "balance ICICI")["balances"][0]["posted_minor"] == 14_300
+
+
 def test_a_key_names_one_payment_even_after_the_outbox_is_lost(cluster):
     line = 'pay bob@HDFC 78 from ICICI id "May salary"'
     payment = cluster.shell_json("alice", line)["payment"]

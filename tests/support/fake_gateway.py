@@ -1,12 +1,15 @@
 """A fake client for the shell's tests. It keeps balances in memory, and its gateway can be unavailable."""
 
 import threading
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from interbank import (
     ActiveSession,
     Balance,
     Balances,
+    GroupResult,
+    InvalidArgument,
     NotFound,
     Page,
     Payee,
@@ -29,6 +32,7 @@ class FakeGateway:
     def __init__(self):
         self.balances_minor = dict(OPENING)
         self.views = {}
+        self.groups = {}
         self.sent = []
         self.passwords = {}
         self.ended = []
@@ -97,8 +101,23 @@ class FakeGateway:
         view = self.views[request.payment_id]
         return PaymentResult(view.payment_id, view.outcome, view.reason, replayed=False)
 
+    def send_group(self, order, *, as_user=""):
+        self._require_session()
+        self.sent.append(order.payment_id)
+        if order.group_id not in self.groups:
+            self.groups[order.group_id] = self.groups[order.idempotency_key] = self._decide_group(order)
+        return self.groups[order.group_id]
+
+    def get_payment_group(self, name, user=""):
+        self._require_session()
+        if name not in self.groups:
+            raise NotFound(f"{self._user} has sent no such payment group")
+        return self.groups[name]
+
     def payment(self, name, user="", payer=""):
         self._require_session()
+        if name in self.groups and self.groups[name].idempotency_key == name:
+            raise InvalidArgument("this is the key of a payment group")
         payment_id, _ = split_transaction_id(name)
         if payment_id not in self.views:
             raise NotFound(f"{self._user} has no payment {payment_id}")
@@ -140,6 +159,22 @@ class FakeGateway:
             created_at=datetime.now(UTC),
             decided_at=datetime.now(UTC),
             transaction_id=transaction_id_from_key(request.payment_id, self._user),
+        )
+
+    def _decide_group(self, order):
+        before = dict(self.balances_minor)
+        for leg in order.legs:
+            self._decide(leg)
+        legs = [self.views[leg.payment_id] for leg in order.legs]
+        failed = next((index for index, leg in enumerate(legs) if leg.reason), None)
+        outcome, reason = ("committed", "") if failed is None else ("declined", "insufficient_funds")
+        if reason:
+            self.balances_minor = before
+        names = {"group_id": order.group_id, "group_key": order.to_proto().idempotency_key}
+        legs = [replace(leg, outcome=outcome, leg_index=index, **names) for index, leg in enumerate(legs)]
+        self.views |= {leg.payment_id: leg for leg in legs}
+        return GroupResult(
+            *names.values(), outcome, reason, failed, tuple(legs), order.amount_minor, order.currency
         )
 
     def _require_up(self):

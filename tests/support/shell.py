@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 from interbank import Outbox, TransactionResult
 from orchestrator.shell.commands import Interpreter, execute
-from orchestrator.shell.parser import Pay, parse
+from orchestrator.shell.parser import Queued, parse
 from orchestrator.shell.rendering import render_payment
 from orchestrator.shell.session import Passwords, ShellSession
 from tests.support.client_samples import client_with
@@ -81,7 +81,7 @@ class SessionDriver:
     def do(self, line):
         try:
             command = parse(line)
-            if isinstance(command, Pay):
+            if isinstance(command, Queued):
                 return render_payment(*self.session.pay(command))
             return execute(self.session, command)
         finally:

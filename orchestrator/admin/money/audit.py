@@ -325,7 +325,7 @@ def open_outbox(path: Path) -> Iterator[Outbox]:
 
 
 def read_receipts(outbox: Path) -> Iterator[ClientReceipt]:
-    """Yield a receipt for each item of an outbox that has a final state.
+    """Yield a receipt for each payment in an outbox that has a final state.
 
     The outbox is opened, and thereby migrated, only on iteration. An audit that rejects a database therefore
     leaves the outbox unchanged.
@@ -333,7 +333,9 @@ def read_receipts(outbox: Path) -> Iterator[ClientReceipt]:
     with open_outbox(outbox) as opened:
         items = [item for item in opened.all_items() if item.state.is_final]
     for item in items:
-        yield make_receipt(item.user, item.request, _OUTCOMES.get(item.state))
+        # If a group was rejected because its key names other legs, some of its legs may equal those.
+        if item.state is not OutboxState.REJECTED or len(item.payments) == 1:
+            yield from (make_receipt(item.user, payment, _OUTCOMES.get(item.state)) for payment in item.payments)
 
 
 def make_receipt(user: str, request: PaymentOrder, outcome: Outcome | None) -> ClientReceipt:

@@ -98,7 +98,8 @@ def attempt_from_item(item: OutboxItem) -> Attempt:
     outcomes = {OutboxState.COMMITTED: COMMITTED, OutboxState.DECLINED: DECLINED}
     outcome = outcomes.get(item.state, REJECTED if item.state.is_final else UNKNOWN)
     detail = item.reason or ("" if outcome == COMMITTED else item.state.name.lower())
-    return Attempt(item.user, item.request, 0.0, 0.0, outcome, detail)
+    [payment] = item.payments
+    return Attempt(item.user, payment, 0.0, 0.0, outcome, detail)
 
 
 def _open_outbox(cluster: ClusterHandle, user: str) -> Outbox:

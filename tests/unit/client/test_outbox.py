@@ -251,7 +251,7 @@ def test_an_item_whose_end_cannot_be_written_is_unchanged(outbox, inject):
     assert outbox.find("alice", item.request.payment_id).state is OutboxState.UNKNOWN
 
 
-@pytest.mark.parametrize("version", [5, 7])
+@pytest.mark.parametrize("version", [5, 8])
 def test_an_outbox_of_another_version_is_rejected_and_left_untouched(outbox, version):
     outbox.save("alice", request())
     connection = apsw.Connection(str(outbox.path))

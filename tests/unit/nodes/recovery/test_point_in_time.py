@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from interbank import Outbox, OutboxState, PaymentOrder, new_payment_id
+from interbank import GroupOrder, Outbox, OutboxState, PaymentOrder, new_payment_id
 from interbank.blocking import run_without_loop
 from nodes.common.errors import CommandError
 from nodes.core import mandates
@@ -506,6 +506,7 @@ def test_the_shells_outbox_forgets_only_the_discarded_payments(site, paid):
         for payment_id in (*ids, new_payment_id())
     )
     outbox.settle(kept, OutboxState.COMMITTED, ""), outbox.settle(discarded, OutboxState.COMMITTED, "")
+    outbox.settle(outbox.save("alice", GroupOrder.create([kept.request] * 2)), OutboxState.COMMITTED, "")
     site.recover(to_us=MOMENT_US)
     assert [item.request for item in outbox.items("alice")] == [kept.request, waiting.request]
     assert outbox.waiting("alice") == [waiting]

@@ -198,7 +198,7 @@ def test_payment_errors_use_the_words_that_the_user_typed():
     ("line", "found"),
     [
         ("bal", ["balance"]),
-        (" PAY", ["pay", "pay-file", "payment"]),
+        (" PAY", ["pay", "pay-group", "pay-file", "payment"]),
         ("pay b", []),
         ("pay bob@h", ["bob@HDFC"]),
         ("pay bob@HDFC 1 f", ["from"]),
