@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+lazy from interbank.group_ids import is_leg_id, sibling_id
 lazy from nodes.core.models import IdempotencyKey
 
 ANYONE = ""
@@ -119,7 +120,13 @@ class PaymentTriggers:
         return PaymentTrigger(self._folder / f"{fault}.{payment_id.hex()}.{initiator.encode().hex()}", fault)
 
     def find(self, key: IdempotencyKey, *faults: PaymentFault) -> list[PaymentTrigger]:
-        """Return the armed triggers that select this payment for one of ``faults``."""
+        """Return the armed triggers that select this payment for one of ``faults``.
+
+        The trigger for the first leg of a payment group selects all of its legs.
+        """
+        payment_id, initiator = key
+        if payment_id != NEXT_PAYMENT and is_leg_id(payment_id):
+            key = sibling_id(payment_id, 0), initiator
         candidates = (self.at(each, fault) for fault in faults for each in (key, (key[0], ANYONE)))
         return [trigger for trigger in candidates if trigger.path.exists()]
 

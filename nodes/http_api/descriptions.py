@@ -62,6 +62,10 @@ TAGS = {
         "Send money, charge a mandate, or pay a file of many payments. You can also list and retrieve your"
         " transactions of every kind."
     ),
+    "Payment groups": (
+        "A payment group consists of 2 to 100 payments from one account, which are called its legs. Either all"
+        " legs are committed, or none is."
+    ),
     "Refunds": "Return all or part of a payment that you have received to its payer.",
     "Authorizations": (
         "An authorization reserves money in the payer's account without moving it. The payee later captures the"

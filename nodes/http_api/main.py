@@ -27,7 +27,7 @@ from nodes.common.process import (
     run_node,
 )
 from nodes.common.tasks import first_to_end
-from nodes.http_api import accounts, api_keys, checkout, payment_files, payments, webhooks
+from nodes.http_api import accounts, api_keys, checkout, payment_files, payment_groups, payments, webhooks
 from nodes.http_api.election import Election
 from nodes.http_api.forwarding import PaymentForwarder
 from nodes.http_api.openapi import add_documentation
@@ -108,6 +108,7 @@ def create_app(gateway: Gateway) -> FastAPI:
         telemetry={"tracing": False, "metrics": False, "logs": False},
     )
     app.include_router(payments.router)
+    app.include_router(payment_groups.router)
     app.include_router(payment_files.router)
     app.include_router(checkout.router)
     app.include_router(accounts.router)

@@ -216,6 +216,74 @@ def test_a_decline_is_402_with_the_recorded_payment(alice):
     assert found.items() >= declined.json()["payment"].items()
 
 
+LEG = {"payee_account": "bob@HDFC", "amount_minor": "1"}
+
+
+def pay_group(client, *legs, key=None):
+    return post(client, "payment_groups", key, payer_account="alice@ICICI", currency="inr", legs=legs)
+
+
+@pytest.mark.ci
+def test_a_group_is_paid_once_and_only_its_payer_learns_of_it(alice, bob):
+    legs = LEG | {"memo": "tea"}, {"payee_account": "charlie@SBI", "amount_minor": "2", "metadata": {"a": "b"}}
+    cursors = {client: feed_end(client) for client in (alice, bob)}
+    first, again = (pay_group(alice, *legs, key="pay/roll") for _ in range(2))
+    group = first.json()
+    assert (first.status_code, group["amount_minor"], group["failed_leg"]) == (201, "3", None)
+    assert (again.json(), again.headers["Idempotent-Replayed"]) == (group | {"replayed": True}, "true")
+    assert [(leg["memo"], leg["metadata"]) for leg in group["legs"]] == [("tea", {}), ("", {"a": "b"})]
+    for name in (group["id"], "pay/roll"):
+        found = alice.get(f"/v1/payment_groups/{name}").json()
+        assert [leg["transaction_id"] for leg in found["legs"]] == [leg["transaction_id"] for leg in group["legs"]]
+        assert bob.get(f"/v1/payment_groups/{name}").status_code == 404
+    assert problem(alice.get(f"/v1/payment_groups/{group['id'][:-1]}")) == (400, "invalid_request", "no", "id")
+    for client, expected in (alice, [group["id"], "pay/roll", 0, None]), (bob, [None] * 4):
+        event = client.get("/v1/events", params={"cursor": cursors[client]}).json()["data"][0]
+        for seen in event["data"], client.get(f"/v1/payments/{group['legs'][0]['transaction_id']}").json():
+            assert [seen[name] for name in ("group_id", "group_key", "leg_index", "idempotency_key")] == expected
+    other = pay_group(alice, legs[0], legs[1] | {"amount_minor": "3"}, key="pay/roll")
+    assert problem(other) == (422, "idempotency_conflict", "no", "legs.1.amount_minor")
+    assert problem(pay_group(alice, *legs, key=group["id"])) == (400, "invalid_request", "no", "Idempotency-Key")
+
+
+@pytest.mark.ci
+def test_a_declined_group_is_402_with_its_failed_leg(alice):
+    declined = pay_group(alice, LEG, LEG | {"payee_account": "nobody@SBI"})
+    leg, group = declined.json()["payment"], declined.json()["payment_group"]
+    assert problem(declined) == (402, "declined", "new_key")
+    assert (leg["leg_index"], leg["reason"], group["failed_leg"]) == (1, "payee_account_not_found", 1)
+    assert [leg["outcome"] for leg in group["legs"]] == ["declined"] * 2
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("others", "status", "field"),
+    [
+        ([], 400, "legs"),
+        ([LEG] * 100, 400, "legs"),
+        ([LEG | {"amount_minor": 1}], 400, "legs.1.amount_minor"),
+        ([LEG | {"payer_account": "alice@SBI"}], 400, "legs.1.payer_account"),
+        ([LEG | {"memo": "a\nb"}], 400, "legs.1.memo"),
+        ([LEG | {"payee_account": "bob@NOWHERE"}], 404, "legs.1.payee_account"),
+    ],
+)
+def test_a_faulty_group_is_refused_whole_with_the_leg_and_its_http_field(alice, others, status, field):
+    key = str(uuid4())
+    found, _, _, *fields = problem(refused := pay_group(alice, LEG, *others, key=key))
+    assert (found, fields, "legs[" in refused.text) == (status, [field], False)
+    assert alice.get(f"/v1/payment_groups/{key}").status_code == 404
+
+
+@pytest.mark.ci
+def test_a_group_may_have_exactly_128_kib(alice):
+    legs = [LEG | {"metadata": {"note": f"{index:1200}"}} for index in range(100)]
+    body = json.dumps({"payer_account": "alice@ICICI", "currency": "INR", "legs": legs}).ljust(128 * 1024)
+    headers = JSON | {"Idempotency-Key": "largest"}
+    assert problem(alice.post("/v1/payment_groups", content=f"{body} ", headers=headers))[:2] == (413, "too_large")
+    paid = alice.post("/v1/payment_groups", content=body, headers=headers).json()
+    assert [leg["metadata"] for leg in paid["legs"]] == [leg["metadata"] for leg in legs]
+
+
 @pytest.mark.ci
 def test_a_key_with_other_content_is_422_and_names_the_http_field(alice):
     pay(alice, "used")

@@ -13,6 +13,7 @@ import pytest
 from openapi_spec_validator import OpenAPIV31SpecValidator
 from standardwebhooks import Webhook
 
+from interbank import PaymentOrder
 from interbank.v1.account_pb2 import ListAccountsRequest
 from interbank.v1.settlement_pb2 import GetWindowRequest
 from interbank_http import Client
@@ -25,6 +26,7 @@ from tests.support.processes import processes_of
 from tests.support.running_cluster import call
 from tests.support.sandbox_faults import (
     FAULTS,
+    GroupPayer,
     Payer,
     check_fault,
     cluster_of,
@@ -269,6 +271,36 @@ def test_a_fault_has_its_documented_result_and_spares_a_bystander(sandbox, http,
     payer = Payer(http)
     with expecting_death(sandbox, FAULTS[fault][-1]), undisturbed_bystander(http):
         check_fault(payer, fault, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "fault", [pytest.param("response-lost", marks=pytest.mark.ci), *sorted(FAULTS.keys() - {"response-lost"})]
+)
+def test_a_fault_has_the_same_result_for_a_whole_payment_group(sandbox, http, fault, tmp_path):
+    with expecting_death(sandbox, FAULTS[fault][-1]):
+        check_fault(GroupPayer(http), fault, tmp_path, legs=3)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("field", ["idempotency_key", "user"])
+def test_a_payment_group_over_grpc_survives_a_lost_response_that_was_ordered_in_advance(sandbox, http, field):
+    payer, key = Payer(http), str(uuid4())
+    target = payer.account.partition("@")[0] if field == "user" else key
+    order = http.post("/v1/test/faults", json={"fault": "response-lost", field: target}).json()
+    legs = [PaymentOrder.create(payer.account, payee, "0.01", "INR") for payee in ("bob@ICICI", "alice@SBI")]
+    with cluster_of(sandbox).connect(retry=True) as client:
+        client.use_api_key(payer.api_key)
+        assert client.pay_group(legs, idempotency_key=key, timeout=300).replayed
+    assert (http.delete(f"/v1/test/faults/{order['id']}").status_code, payer.spent()) == (204, 2)
+
+
+@pytest.mark.ci
+def test_a_large_payment_group_passes_the_proxy(http):
+    payer = Payer(http)
+    legs = [{"payee_account": payer.payee, "amount_minor": "1", "metadata": {"note": "x" * 1200}}] * 100
+    body = {"payer_account": payer.account, "currency": "INR", "legs": legs}
+    paid = http.post("/v1/payment_groups", json=body, headers=payer.headers | {"Idempotency-Key": "large"})
+    assert (paid.status_code, payer.spent()) == (201, 100)
 
 
 @pytest.mark.parametrize("field", ["idempotency_key", "user"])

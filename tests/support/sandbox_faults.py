@@ -53,6 +53,20 @@ class Payer:
         return 1000 - int(balance["posted_minor"])
 
 
+class GroupPayer(Payer):
+    """Pays groups with legs at three banks, the first within the payer's bank. `spent` counts whole groups."""
+
+    def pay(self, key, fault=None, amount="1", **options):
+        legs = [{"payee_account": payee, "amount_minor": "1"} for payee in ("bob@HDFC", "bob@ICICI")]
+        legs += [{"payee_account": self.payee, "amount_minor": amount}]
+        body = {"payer_account": self.account, "currency": "INR", "legs": legs}
+        headers = self.headers | {"Idempotency-Key": key} | ({"Test-Fault": fault} if fault else {})
+        return self.http.post("/v1/payment_groups", json=body, headers=headers, **options)
+
+    def spent(self):
+        return super().spent() / 3
+
+
 def cluster_of(sandbox):
     return ClusterHandle(ClusterFolder(Path(sandbox["cluster_file"]).parent))
 
@@ -84,7 +98,7 @@ def undisturbed_bystander(http):
         paying.result()
 
 
-def check_fault(payer, fault, tmp_path):
+def check_fault(payer, fault, tmp_path, legs=1):
     status, retry_status, is_replay, _ = FAULTS[fault]
     # This opens the API's stream to the gateway, on which payments take another path than single calls do.
     assert payer.pay("overdraft", amount="9999").status_code == 402
@@ -113,7 +127,7 @@ def check_fault(payer, fault, tmp_path):
             def attempts():
                 return payer.http.get("/v1/webhook_attempts", headers=payer.headers).json()["data"]
 
-            wait_until(lambda: len(receiver.requests()) and len(attempts()) == 2, "the second attempt")
-            assert [each["status_code"] for each in attempts()] == [204, None]
+            wait_until(lambda: len(receiver.requests()) and len(attempts()) == 2 * legs, "the second attempt")
+            assert [each["status_code"] for each in attempts()] == [204] * legs + [None] * legs
             ids = Counter(each["headers"]["webhook-id"] for each in receiver.requests())
-            assert list(ids.values()) == [2 if fault == "webhook-duplicated" else 1]
+            assert list(ids.values()) == [2 if fault == "webhook-duplicated" else 1] * legs

@@ -21,6 +21,7 @@ from fastapi import APIRouter, Request, Response
 from starlette.types import Receive, Scope, Send
 
 from interbank.errors import ClientError
+from interbank.group_ids import first_leg_id
 from interbank.names import USER_NAME_RULE, fold_user, is_user_name, payment_id_from_key
 from nodes.common.payment_triggers import ANYONE, NEXT_PAYMENT, Mark, PaymentFault, PaymentTrigger, PaymentTriggers
 from nodes.core.models import IdempotencyKey
@@ -37,7 +38,7 @@ router = APIRouter(prefix="/v1/test", route_class=JsonRoute)
 _HEADER, _STATUS_HEADER = "Test-Fault", "Test-Fault-Status"
 _NAMES = f"the faults are {', '.join(PaymentFault)}"
 _MOVES_MONEY = re.compile(
-    r"/v1/(payments|refunds|authorizations|(authorizations|payment_requests)/.+/(capture|void)"
+    r"/v1/(payments|payment_groups|refunds|authorizations|(authorizations|payment_requests)/.+/(capture|void)"
     r"|checkout/approve|test/payment_requests/.+/(approve|decline))"
 )
 _GATEWAY_CRASHES = PaymentFault.GATEWAY_CRASHES_BEFORE_DECISION, PaymentFault.GATEWAY_CRASHES_AFTER_DECISION
@@ -171,8 +172,9 @@ def _explain_no_fault(request: Request) -> str:
             " order the fault in advance with POST /v1/test/faults and the payer as `user`"
         )
     return (
-        "applies only to a POST that makes a single payment, refund, authorization, capture or void, or that"
-        f" approves or declines a payment request, and as {PaymentFault.RESPONSE_LOST} to a new payment request"
+        "applies only to a POST that makes a payment, payment group, refund, authorization, capture or void, or"
+        f" that approves or declines a payment request, and as {PaymentFault.RESPONSE_LOST} to a new payment"
+        " request"
     )
 
 
@@ -185,7 +187,7 @@ async def run_with_fault(sandbox: Sandbox, request: Request, send: Callable[[], 
     if order := _find_order(sandbox, request):
         async with order.lock:
             if order.is_waiting:
-                response = await _send_with_fault(sandbox, order, _payment_id_of(request), send)
+                response = await _send_with_fault(sandbox, order, _first_payment_id_of(request), send)
                 return _report(order, response, must_fire=_HEADER in request.headers)
     elif _may_be_paused(request):
         return await _respond(send)
@@ -232,6 +234,12 @@ def _find_order(sandbox: Sandbox, request: Request) -> _Order | None:
 
 def _payment_id_of(request: Request) -> bytes:
     return _to_payment_id(getattr(request.state, "idempotency_key", None) or idempotency_key(request), KEY_HEADER)
+
+
+def _first_payment_id_of(request: Request) -> bytes:
+    """Return the ID by which the nodes know the request's payment, or the first leg of its group."""
+    payment_id = _payment_id_of(request)
+    return first_leg_id(payment_id) if request.scope["path"] == "/v1/payment_groups" else payment_id
 
 
 def _initiator_of(request: Request) -> str:

@@ -14,6 +14,7 @@ from google.rpc.code_pb2 import Code
 from google.rpc.status_pb2 import Status
 
 from interbank import Client, InvalidArgument
+from interbank.connection import REQUEST_BYTES_MAX
 from interbank.deadlines import deadlines
 from interbank.names import PeerKind
 from interbank.tls import load_tls
@@ -33,6 +34,8 @@ from interbank.v1 import (
 )
 from interbank.v1 import payment_pb2 as pb
 from interbank.v1.operator_pb2 import CreateSnapshotRequest
+from interbank.v1.payment_group_pb2 import PayGroupRequest
+from interbank.v1.payment_group_pb2_grpc import PaymentGroupServiceStub
 from interbank.v1.settlement_pb2 import CloseWindowRequest, GetWindowRequest, SettleWindowRequest
 from nodes.audit.remote import download_ledger
 from nodes.core.limits import UserLimits
@@ -156,6 +159,22 @@ def test_a_follower_serves_calls_streams_and_errors_as_the_leader_does(nodes):
         log = nodes.folder / f"{name}.json"
         wait_until(lambda log=log: len(read_lines(log)) >= 150, f"the transaction log of {name}")
         assert {each.payment_id for each in (*paid, *streamed)} <= {line["payment_id"] for line in read_lines(log)}
+
+
+def test_a_follower_forwards_the_largest_payment_group_whole(nodes):
+    _, follower = nodes.roles("gateway")
+    legs = [{"payee_account": "bob@HDFC", "amount_minor": 1, "metadata": {"a": "x" * 1280}}] * 100
+    request = PayGroupRequest(idempotency_key="largest", payer_account="alice@ICICI", currency="INR", legs=legs)
+    request.legs[0].metadata["a"] += "x" * (REQUEST_BYTES_MAX - request.ByteSize())
+    assert request.ByteSize() == REQUEST_BYTES_MAX
+    with (
+        nodes.client(at=follower) as alice,
+        nodes.channel(follower, nodes.client_files, PeerKind.CLIENT) as channel,
+    ):
+        stub = PaymentGroupServiceStub(channel)
+        group = stub.PayGroup(request, timeout=DEADLINE_S, metadata=alice.metadata).group
+    assert group.outcome == pb.OUTCOME_COMMITTED
+    assert [dict(leg.metadata) for leg in group.legs] == [dict(leg.metadata) for leg in request.legs]
 
 
 def test_an_api_key_keeps_its_daily_limit_and_its_revocation_across_a_failover(nodes):
