@@ -6,6 +6,7 @@ import pytest
 
 from interbank import connection, file_reader, http_connector, money, outbox, sanitize
 from interbank.deadlines import DEFAULT_PAYMENT_TIMEOUT_S
+from interbank.group_ids import LEGS_MAX, LEGS_MIN
 from interbank.tls import BULK_BYTES_MAX
 from nodes.bank_statements import archives
 from nodes.common.scheduling.read_scheduler import LOOKUP, PAGE
@@ -33,6 +34,7 @@ FIGURES = [
     (LIMITS, "| 10 passkeys, 20 API keys", (passkeys.PASSKEYS_MAX, api_keys.ACTIVE_KEYS_MAX), (10, 20)),
     (LIMITS, "enrols | 100 per call", enrolment.BATCH_MAX, 100),
     (LIMITS, "to the gateway | 128 KiB", connection.REQUEST_BYTES_MAX, 128 * 1024),
+    (LIMITS, "| 2 to 100 payments and 128 KiB |", (LEGS_MIN, LEGS_MAX), (2, 100)),
     (LIMITS, "| 50,000 entries, 1,000 statements", (ENTRIES_MAX, archives.PARTS_MAX), (50_000, 1000)),
     (LIMITS, "statements and 150 MB in all", archives.UPLOAD_BYTES_MAX, 150 * 10**6),
     (LIMITS, "| users.json | 200,000 users and 100 MB |", (USERS_MAX, USERS_BYTES_MAX), (200_000, 10**8)),
