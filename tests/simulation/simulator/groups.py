@@ -1,7 +1,5 @@
 """The events of schedules with payment groups, whose callers retry with the same or with other legs."""
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from interbank.group_ids import list_leg_ids
@@ -11,9 +9,7 @@ from tests.simulation.simulator.events import ALWAYS, SOMETIMES, BaseEvents, Wei
 from tests.simulation.simulator.gateway import Call, Gateway
 from tests.simulation.simulator.group_checks import LEGS_MAX
 from tests.simulation.simulator.network import BANKS, CALLERS, GATEWAY, USERS
-
-if TYPE_CHECKING:
-    from tests.simulation.simulator.world import World
+lazy from tests.simulation.simulator.world import World
 
 _AMOUNTS_MINOR = 1, 1, 20, 50, 50, 120, 250
 

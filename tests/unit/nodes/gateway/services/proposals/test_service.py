@@ -222,7 +222,7 @@ async def test_an_invitation_is_refused_if_its_user_is_promoted_while_it_runs(de
         await asyncio.create_task(desk.gateway.change("eve", role=Role.OPERATOR))
 
     proposal = await desk.propose("ChangeUser", name="eve", invite=True, **AS_DAVE)
-    monkeypatch.setattr(desk.gateway.admin, "_require_openable", promote)
+    monkeypatch.setattr("nodes.gateway.services.users.new_accounts.NewAccounts.require_openable", promote)
     assert (await desk.accept(proposal)).state == pb.PROPOSAL_STATE_REFUSED
     assert not (await desk.gateway.users())["eve"].HasField("link_expires_at")
 
