@@ -235,7 +235,11 @@ class Incidents(History):
     def _credit(self, listed: pb.BankTransfer, transfer: Transfer) -> None:
         self._unfreeze(transfer.member)
         decision = {"id": listed.id, "account": transfer.member}
-        if listed.state in (pb.BANK_TRANSFER_STATE_DECLINED, pb.BANK_TRANSFER_STATE_LISTED):
+        if debits := self._cluster.call("ListUnmatchedTransfers", id=listed.id).recalled:
+            members = {self._model.transfers[debit.entry.amount_minor].member for debit in debits}
+            checks.require_equal(members, {transfer.member}, "whose debits question the transfer")
+            self._cluster.call("ResolveTransfer", **decision, despite_reversal=True, **WHY)
+        elif listed.state in (pb.BANK_TRANSFER_STATE_DECLINED, pb.BANK_TRANSFER_STATE_LISTED):
             self._cluster.call("ResolveTransfers", transfers=[decision], **WHY)
         else:
             self._cluster.call("ResolveTransfer", **decision, **WHY)
