@@ -2,7 +2,7 @@
 
 import json
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -45,8 +45,7 @@ lazy from orchestrator.admin.client import AdminClient, connect_gateway
 lazy from orchestrator.admin.money.accounts import list_accounts
 lazy from orchestrator.config.cluster_yaml import load_config
 
-if TYPE_CHECKING:
-    _Decided = pb.ChangeAccountResponse | pb.ReversePaymentResponse | pb.VoidAuthorizationResponse
+type _Decided = pb.ChangeAccountResponse | pb.ReversePaymentResponse | pb.VoidAuthorizationResponse
 
 _RETRY_FOR_S = 30.0
 _SUMS = "posted", "held", "reserved", "available"
