@@ -812,8 +812,8 @@ class LivenessConfig(Section):
     """
     hung_after: Seconds = 5.0
     """How long an idle node may fail to respond to health checks before the supervisor kills and restarts it. A
-    node that is busy using the CPU is allowed 12 times as long. Write a duration that is at least twice `interval`
-    and at most `1h`. The default is `5s`.
+    node that is using the CPU, or waiting for it, is allowed 12 times as long. Write a duration that is at least
+    twice `interval` and at most `1h`. The default is `5s`.
     """
 
 

@@ -4,12 +4,17 @@ The share of the CPU that the process uses is not enough to tell the two apart. 
 node use about 1 % of a core, and a slow machine may give a healthy node no more than that. However, the main
 thread of a hung process sleeps, whereas the main thread of a slow process waits for the CPU or the disk. A frozen
 process does not sleep either, but its CPU time does not increase.
+
+If CPU time is very scarce, the main thread of a healthy process sleeps too, while gRPC's threads wait to bring it
+the request. Their waits therefore count as work, but only while the main thread still wakes up for its timers.
 """
 
 from collections import deque
 from typing import NamedTuple
 
 import psutil
+
+from nodes.common.platform import SchedulerTimes, read_scheduler_times
 
 _WINDOW_S = 30.0
 _BUSY_CPU_SHARE = 0.05
@@ -21,6 +26,7 @@ class CpuReading(NamedTuple):
 
     cpu_s: float
     is_sleeping: bool
+    scheduled: SchedulerTimes = SchedulerTimes()
 
 
 def read_cpu(pid: int) -> CpuReading:
@@ -28,7 +34,8 @@ def read_cpu(pid: int) -> CpuReading:
     try:
         process = psutil.Process(pid)
         times = process.cpu_times()
-        return CpuReading(times.user + times.system, process.status() == psutil.STATUS_SLEEPING)
+        is_sleeping = process.status() == psutil.STATUS_SLEEPING
+        return CpuReading(times.user + times.system, is_sleeping, read_scheduler_times(pid))
     except psutil.Error:
         return CpuReading(0.0, is_sleeping=True)
 
@@ -58,8 +65,17 @@ class Activity:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the process uses a large share of the CPU, or uses a little and rarely sleeps."""
+        """Whether the process uses a large share of the CPU, uses a little and rarely sleeps, or is starved."""
         if not self._readings:
             return False
         mostly_sleeps = sum(reading.is_sleeping for _, reading in self._readings) > len(self._readings) / 2
-        return self._share_since(*self._readings[0]) > (_BUSY_CPU_SHARE if mostly_sleeps else 0)
+        return (
+            self._share_since(*self._readings[0]) > (_BUSY_CPU_SHARE if mostly_sleeps else 0) or self._is_starved()
+        )
+
+    def _is_starved(self) -> bool:
+        (start_s, first), (end_s, last) = self._readings[0], self._readings[-1]
+        has_woken = last.scheduled.main_thread_s > first.scheduled.main_thread_s
+        return has_woken and last.scheduled.waited_s - first.scheduled.waited_s > _BUSY_CPU_SHARE * (
+            end_s - start_s
+        )

@@ -9,6 +9,7 @@ from datetime import datetime
 
 import pytest
 
+from nodes.common.platform import SchedulerTimes
 from nodes.control.node_status import NodeSpec
 from orchestrator.supervisor import node as node_module
 from orchestrator.supervisor.activity import CpuReading
@@ -24,6 +25,7 @@ POLICY = RestartPolicy(backoff_s=0.001, max_backoff_s=0.001, start_limit=3)
 
 class FakeProcess:
     pid, cpu_s, is_sleeping, exit_reason = 7, 0.0, True, ""
+    scheduled = SchedulerTimes()
 
     def __init__(self):
         self.signals = []
@@ -39,7 +41,7 @@ class FakeProcess:
         self.signals.append(signal.SIGKILL)
 
     def read_cpu(self):
-        return CpuReading(self.cpu_s, self.is_sleeping)
+        return CpuReading(self.cpu_s, self.is_sleeping, self.scheduled)
 
     def last_lines(self, count):
         return []
@@ -109,6 +111,19 @@ async def test_failed_checks_of_a_dead_process_do_not_count_against_its_successo
     assert rig.processes[1].signals == []
     rig.time_out(100)
     assert rig.processes[1].signals == [signal.SIGKILL]
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "main_thread_s", "is_killed"), [(4, 0.01, False), (4, 0, True), (0.1, 0.01, True)]
+)
+async def test_a_node_that_waits_for_a_cpu_is_not_hung_unless_its_main_thread_never_wakes(
+    rig, waited_s, main_thread_s, is_killed
+):
+    rig.time_out(0)
+    rig.processes[0].scheduled = SchedulerTimes(waited_s, main_thread_s)
+    rig.skipped_s += POLICY.hung_after_s + 1
+    rig.time_out(0)
+    assert rig.processes[0].signals == [signal.SIGKILL] * is_killed
 
 
 async def test_a_response_from_another_process_is_not_trusted(rig):
