@@ -2,7 +2,10 @@
 
 from functools import lru_cache
 from hashlib import sha256
+from typing import NamedTuple
 from uuid import UUID
+
+from interbank.group_ids import first_leg_id, sibling_id
 
 FILE_HASHES_MAX, FILE_ROWS_MAX, FILE_IDS_MAX = 100_000, 20_000, 1000
 """The most ``payment_hashes``, ``rows`` and ``end_to_end_ids`` in one ``RegisterFileRequest``."""
@@ -17,6 +20,26 @@ def file_payment_id(user: str, name: str, position: int) -> str:
     index.
     """
     return f"{_id_prefix(user, name)}{position:08x}"
+
+
+class FileIds(NamedTuple):
+    """The payment IDs of a user's file. ``legs`` is its number of rows if it is paid as a group, or else 0."""
+
+    user: str
+    name: str
+    legs: int = 0
+
+    @property
+    def group_key(self) -> str:
+        """The ID of the first ordinary row, so that the gateway can never make both that row and the group."""
+        return file_payment_id(self.user, self.name, 0)
+
+    def of(self, position: int) -> str:
+        """Return the payment ID of the row at ``position``."""
+        if not self.legs:
+            return file_payment_id(self.user, self.name, position)
+        first = first_leg_id(UUID(self.group_key).bytes)
+        return str(UUID(bytes=sibling_id(first, position, is_last=position == self.legs - 1)))
 
 
 @lru_cache(maxsize=16)

@@ -138,6 +138,21 @@ class DuplicateFile(InvalidFile):
     """
 
 
+class UnderfundedFile(InvalidFile):
+    """The unpaid rows of a payment file exceed the available balance of their account.
+
+    Each of the ``mistakes`` describes one such account. Add money and submit the same file again, or call
+    `Client.pay_file` with ``allow_partial=True`` to have the rows that do not fit declined.
+    """
+
+    has_started = False
+    """Whether an earlier call has already sent some rows of this file."""
+
+    def report(self) -> bytes | None:
+        """Like `InvalidFile.report`, but None if ``has_started``, because a rejection would deny those rows."""
+        return None if self.has_started else super().report()
+
+
 def check_text(text: str, length_max: int) -> str:
     """Return why the gateway would reject a memo or a reference, or nothing."""
     if len(text) > length_max:

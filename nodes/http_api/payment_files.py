@@ -18,11 +18,13 @@ from interbank import (
     OutcomeUnknown,
     PaymentOrder,
     ResourceExhausted,
+    UnderfundedFile,
 )
 from interbank.deadlines import deadlines
 from interbank.errors import STREAM_REJECTIONS
-from interbank.file_payer import FilePayer, summarize
+from interbank.file_payer import FileOptions, FilePayer, summarize
 from interbank.file_reader import FILE_BYTES_MAX, START_BYTES, refuse_long_list
+from interbank.groups import GroupOrder, GroupResult
 from interbank.lists.table import is_workbook
 from interbank.models import answer_from_proto
 from interbank.payment_files import Instruction
@@ -55,8 +57,9 @@ async def pay_file(
 ) -> Response:
     """Make all payments in an ISO 20022 pain.001 file (`application/xml`) or a CSV file (`text/csv`).
 
-    The whole file is validated before the first payment. Each payment is then committed or declined on its own. If
-    you submit the same file again, only the payments that have no outcome yet are made.
+    The whole file is validated before the first payment, and its accounts must cover it. Each payment is then
+    committed or declined on its own, unless you set `all_or_nothing`. If you submit the same file again, only the
+    payments that have no outcome yet are made.
 
     The response is JSON by default. To receive a status report instead, send the file's own media type in the
     `Accept` header. The report is a pain.002 for a pain.001 file and a CSV for a CSV file. It replaces the body of
@@ -77,6 +80,7 @@ async def pay_file(
         user,
         partial(_call, caller),
         lambda batch: asyncio.create_task(_send(caller, batch)),
+        partial(_send_group, caller),
         asyncio.sleep,
         asyncio.to_thread,
         deadlines.call_s,
@@ -87,8 +91,7 @@ async def pay_file(
             result = await payer.pay(
                 await _read_body(request, key, encoding),
                 key,
-                dry_run=query.dry_run,
-                force=query.force,
+                FileOptions(**query.model_dump()),
                 encoding=encoding,
                 encoding_option=f"`Content-Type: {media_type}; charset=windows-1252`",
             )
@@ -99,6 +102,9 @@ async def pay_file(
         status, code, detail = 400, "invalid_file", "the file was rejected, and this request paid nothing"
         if isinstance(error, DuplicateFile):
             status, code, detail = 422, "duplicate_file", f"{error.mistakes[0].message} (?force=true)"
+        elif isinstance(error, UnderfundedFile):
+            advice = "add money and send the same file again"
+            status, code, detail = 422, "underfunded_file", f"{error.mistakes[0].message}; {advice}"
         if wants_report and (report := error.report()):
             return Response(report, status, media_type=media_type)
         mistakes = [{"line": line, "reason": reason, "message": text} for line, reason, text in error.mistakes]
@@ -167,6 +173,10 @@ def _describe(instruction: Instruction, answer: Answer) -> schemas.FileOutcome:
 
 async def _call(caller: Caller, _method: str, message: UnaryRequest[object]) -> object:
     return await caller.call(message)
+
+
+async def _send_group(caller: Caller, order: GroupOrder) -> GroupResult:
+    return GroupResult.from_response(await caller.call(order.to_proto(), deadlines.attempt_s))
 
 
 async def _send(caller: Caller, batch: list[PaymentOrder]) -> list[Answer]:

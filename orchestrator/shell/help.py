@@ -66,6 +66,10 @@ pay-file FILE [id KEY] [OPTIONS]
     Make all payments in a workbook, a CSV file or a pain.001 file. The first
     two need `id KEY`, which identifies the file so that it is never paid twice.
       --dry-run        Check the file without paying anything.
+      --all-or-nothing Make every payment or none. The file may then have
+                       up to 100 payments, from one account.
+      --allow-partial  Start even if the balance does not cover all rows.
+                       The rows that do not fit are declined.
       --report PATH    Write the report of outcomes to PATH. By default, the
                        report is written next to the file.
       --encoding NAME  Read a CSV file that is not in UTF-8, for example

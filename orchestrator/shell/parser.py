@@ -70,7 +70,9 @@ _OPTIONS |= {"mandate": "mandate AMOUNT", "per": "per month", "each": "each AMOU
 _OPTIONS |= {"-n": "-n COUNT", "kind": "kind refund", "outcome": "outcome declined", "with": "with USER"}
 _OPTIONS |= {"ref": "ref TEXT", "during": "during 2026-12", "request": "request ID", "under": "under MANDATE"}
 _OPTIONS |= {"--encoding": "--encoding windows-1252", "--wide": "--wide"}
-_FLAGS = ("--force", "--dry-run", "--mandate", "--manual", "--wide")
+_OPTIONS |= {"--all-or-nothing": "--all-or-nothing", "--allow-partial": "--allow-partial"}
+_FLAGS = ("--force", "--dry-run", "--mandate", "--manual", "--wide", "--all-or-nothing", "--allow-partial")
+_FILE_OPTIONS = ("id", "--dry-run", "--force", "--all-or-nothing", "--allow-partial", "--report", "--encoding")
 _REQUEST_OPTIONS = ("memo", "for", "from", "ref", "id", "--manual", "mandate", "per", "each", "until")
 _HISTORY_FILTERS = {"kind": "kind", "outcome": "outcome", "with": "counterparty", "ref": "end_to_end_id"}
 _HISTORY_FILTERS |= {"request": "request_id", "under": "mandate_id"}
@@ -136,6 +138,8 @@ class PayFile:
     is_dry_run: bool = False
     is_forced: bool = False
     encoding: str = ""
+    is_all_or_nothing: bool = False
+    allows_partial: bool = False
 
 
 @dataclass(frozen=True)
@@ -554,8 +558,10 @@ def _parse_duration(text: str) -> timedelta:
 
 def _parse_pay_file(words: list[str]) -> Command:
     if not words or words[0].startswith("--") or "\0" in "".join(words):
-        raise ParseError("write: pay-file FILE [id KEY] [--dry-run] [--force] [--report PATH] [--encoding NAME]")
-    options = _parse_options(words[1:], ("id", "--dry-run", "--force", "--report", "--encoding"), "the file")
+        raise ParseError("write: pay-file FILE [id KEY] [OPTIONS]; `help pay-file` lists the options")
+    options = _parse_options(words[1:], _FILE_OPTIONS, "the file")
+    if "--all-or-nothing" in options and "--allow-partial" in options:
+        raise ParseError("write either --all-or-nothing or --allow-partial, but not both")
     return PayFile(
         words[0],
         options.get("id", ""),
@@ -563,6 +569,8 @@ def _parse_pay_file(words: list[str]) -> Command:
         "--dry-run" in options,
         "--force" in options,
         options.get("--encoding", ""),
+        "--all-or-nothing" in options,
+        "--allow-partial" in options,
     )
 
 
@@ -868,7 +876,7 @@ _KEYWORDS = {
     "outbox": ("ls", "send", "cancel"),
     "pay": ("from", "memo", "id", "--force"),
     "pay-group": ("and", "from", "memo", "id", "--force"),
-    "pay-file": ("id", "--dry-run", "--force", "--report", "--encoding"),
+    "pay-file": _FILE_OPTIONS,
     "authorize": ("from", "for", "memo", "id", "--force"),
     **dict.fromkeys(("refund", "capture", "void"), ("of", "memo", "id", "--force")),
     "payment": ("of",),

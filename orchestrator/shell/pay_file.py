@@ -8,7 +8,18 @@ from tempfile import TemporaryFile
 
 import click
 
-from interbank import ClientError, DuplicateFile, FileResult, InvalidFile, PaymentFile, pain, read_payment_file
+from interbank import (
+    ClientError,
+    DuplicateFile,
+    FileResult,
+    InvalidFile,
+    PaymentFile,
+    PaymentResult,
+    UnderfundedFile,
+    describe_reason,
+    pain,
+    read_payment_file,
+)
 from interbank.file_payer import summarize
 from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
@@ -31,6 +42,11 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
     made.
     """
     source = Path(command.path).expanduser()
+    choices = {
+        "force": command.is_forced,
+        "all_or_nothing": command.is_all_or_nothing,
+        "allow_partial": command.allows_partial,
+    }
     try:
         file = read_payment_file(
             source,
@@ -49,10 +65,10 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
             )
         report = None if command.is_dry_run else _report_path(command, is_csv=file.format == "csv")
         if report is None or prompt:
-            checked = session.pay_file(file, dry_run=True, force=command.is_forced)
+            checked = session.pay_file(file, dry_run=True, **choices)
             if report is None or (prompt and prompt("Pay them? Type yes: ").lower() != "yes"):
                 return Output(["The file is valid. This run paid nothing."], summarize(checked)), OK
-        return _pay(session, file, report, force=command.is_forced)
+        return _pay(session, file, report, choices)
     except InvalidFile as error:
         is_duplicate = isinstance(error, DuplicateFile)
         if not command.is_dry_run and (refusal := error.report()):
@@ -68,27 +84,36 @@ def pay_file(session: ShellSession, command: PayFile, prompt: Callable[[str], st
             summary, *rows = error.mistakes
             lines = [f"line {row.line}: {row.message}" for row in rows]
             reasons = "\n".join([f"{summary.message} (pay-file ... --force)", *lines])
+        elif isinstance(error, UnderfundedFile):
+            other = "" if command.is_all_or_nothing else ", or add --allow-partial to have the rest declined"
+            advice = f"Add money and run the same command again{other}."
+            reasons = "\n".join([*(mistake.message for mistake in error.mistakes), advice])
         raise CommandError(f"{source} is refused, and this run paid nothing:\n{reasons}") from error
     except OSError as error:
         raise CommandError(f"cannot read {source}: {error.strerror}") from error
 
 
-def _pay(session: ShellSession, file: PaymentFile, report: Path, *, force: bool) -> tuple[Output, int]:
+def _pay(session: ShellSession, file: PaymentFile, report: Path, choices: dict[str, bool]) -> tuple[Output, int]:
     try:
         with Progress("paying", file.count) as bar:
-            result = session.pay_file(file, force=force, progress=lambda done, _: bar.advance_to(done))
+            result = session.pay_file(file, progress=lambda done, _: bar.advance_to(done), **choices)
         is_written = _write_report(report, result.report())
     except KeyboardInterrupt, SystemExit:
         with suppress(OSError):  # after SIGHUP there is no terminal
             click.echo(f"Interrupted; some payments may have been made. {_RUN_AGAIN}", err=True)
         raise
-    return _render(result, report if is_written else None)
+    return _render(result, report if is_written else None, is_group=choices["all_or_nothing"])
 
 
-def _render(result: FileResult, report: Path | None) -> tuple[Output, int]:
+def _render(result: FileResult, report: Path | None, *, is_group: bool) -> tuple[Output, int]:
     fields = summarize(result) | {"report": report and str(report)}
     counts = "{paid:,} paid now, {already_paid:,} already paid, {declined:,} declined, {unknown:,} unknown."
     lines = [counts.format(**fields), *([f"Report: {report}"] if report else [])]
+    for row, answer in zip(result.file.instructions, result.outcomes, strict=True) if is_group else ():
+        if isinstance(answer, PaymentResult) and answer.reason not in ("", "other_leg_declined"):
+            lines.insert(
+                0, f"Nobody was paid, because line {row.line} was declined: {describe_reason(answer.reason)}."
+            )
     if fields["unknown"]:
         cause = next(each for each in result.outcomes if isinstance(each, ClientError) and each.may_have_moved)
         click.echo(f"error: {cause.message}. {_RUN_AGAIN}", err=True)

@@ -26,7 +26,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import payment_pb2 as interbank_dot_v1_dot_payment__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/file.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"0\n\x16ResolveAccountsRequest\x12\x16\n\x08\x61\x63\x63ounts\x18\x01 \x03(\tB\x04\xb0\xbb\x18\x01\"\xdb\x01\n\x17ResolveAccountsResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.ResolvedAccount\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x12\n\nlocal_time\x18\x03 \x01(\t\x12=\n\x04\x62ics\x18\x04 \x03(\x0b\x32/.interbank.v1.ResolveAccountsResponse.BicsEntry\x1a+\n\tBicsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"1\n\x0fResolvedAccount\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"\xa3\x02\n\x13RegisterFileRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x17\n\x0fpayments_sha256\x18\x04 \x01(\x0c\x12\x14\n\x0c\x64\x61tes_sha256\x18\x05 \x01(\x0c\x12\r\n\x05\x63ount\x18\x06 \x01(\r\x12\r\n\x05\x66orce\x18\x07 \x01(\x08\x12\x1c\n\x0epayment_hashes\x18\x08 \x03(\x06\x42\x04\xb0\xbb\x18\x01\x12\x16\n\x0e\x66irst_position\x18\t \x01(\r\x12\x1c\n\x0e\x65nd_to_end_ids\x18\n \x03(\tB\x04\xb0\xbb\x18\x01\x12\x11\n\tresume_at\x18\x0b \x01(\x04\x12)\n\x04rows\x18\x0c \x03(\x0b\x32\x15.interbank.v1.FileRowB\x04\xb0\xbb\x18\x01\"K\n\x07\x46ileRow\x12\x15\n\rtransfer_hash\x18\x01 \x01(\x06\x12\x11\n\tmemo_hash\x18\x02 \x01(\x06\x12\x16\n\x0e\x65xecution_date\x18\x03 \x01(\t\"_\n\x14RegisterFileResponse\x12\x10\n\x08replayed\x18\x01 \x01(\x08\x12\x14\n\x0chas_outcomes\x18\x03 \x01(\x08\x12\x11\n\tresume_at\x18\x04 \x01(\x04J\x04\x08\x02\x10\x03R\x06legacy\"A\n\x13\x46indOutcomesRequest\x12*\n\x08payments\x18\x01 \x03(\x0b\x32\x18.interbank.v1.PayRequest\"@\n\x14\x46indOutcomesResponse\x12(\n\x07results\x18\x01 \x03(\x0b\x32\x17.interbank.v1.PayResult2\xd4\x02\n\x0b\x46ileService\x12q\n\x0fResolveAccounts\x12$.interbank.v1.ResolveAccountsRequest\x1a%.interbank.v1.ResolveAccountsResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x12h\n\x0cRegisterFile\x12!.interbank.v1.RegisterFileRequest\x1a\".interbank.v1.RegisterFileResponse\"\x11\x90\x02\x02\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x12h\n\x0c\x46indOutcomes\x12!.interbank.v1.FindOutcomesRequest\x1a\".interbank.v1.FindOutcomesResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17interbank/v1/file.proto\x12\x0cinterbank.v1\x1a\x19interbank/v1/access.proto\x1a\x1ainterbank/v1/payment.proto\"0\n\x16ResolveAccountsRequest\x12\x16\n\x08\x61\x63\x63ounts\x18\x01 \x03(\tB\x04\xb0\xbb\x18\x01\"\xdb\x01\n\x17ResolveAccountsResponse\x12.\n\x07results\x18\x01 \x03(\x0b\x32\x1d.interbank.v1.ResolvedAccount\x12\x10\n\x08\x63urrency\x18\x02 \x01(\t\x12\x12\n\nlocal_time\x18\x03 \x01(\t\x12=\n\x04\x62ics\x18\x04 \x03(\x0b\x32/.interbank.v1.ResolveAccountsResponse.BicsEntry\x1a+\n\tBicsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"1\n\x0fResolvedAccount\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\r\n\x05\x65rror\x18\x02 \x01(\t\"\xc2\x01\n\x11\x43heckFundsRequest\x12\x0f\n\x07\x61\x63\x63ount\x18\x01 \x01(\t\x12\x14\n\x0cunpaid_minor\x18\x02 \x01(\x04\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04legs\x18\x04 \x01(\r\x12=\n\x04rows\x18\x05 \x03(\x0b\x32).interbank.v1.CheckFundsRequest.RowsEntryB\x04\xb0\xbb\x18\x01\x1a+\n\tRowsEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x8d\x01\n\x12\x43heckFundsResponse\x12\x12\n\nis_covered\x18\x01 \x01(\x08\x12\x14\n\x0cunpaid_minor\x18\x02 \x01(\x04\x12\x1c\n\x0f\x61vailable_minor\x18\x03 \x01(\x03H\x00\x88\x01\x01\x12\x1b\n\x13is_bank_unavailable\x18\x04 \x01(\x08\x42\x12\n\x10_available_minor\"\xbb\x02\n\x13RegisterFileRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\x12\x17\n\x0fpayments_sha256\x18\x04 \x01(\x0c\x12\x14\n\x0c\x64\x61tes_sha256\x18\x05 \x01(\x0c\x12\r\n\x05\x63ount\x18\x06 \x01(\r\x12\r\n\x05\x66orce\x18\x07 \x01(\x08\x12\x1c\n\x0epayment_hashes\x18\x08 \x03(\x06\x42\x04\xb0\xbb\x18\x01\x12\x16\n\x0e\x66irst_position\x18\t \x01(\r\x12\x1c\n\x0e\x65nd_to_end_ids\x18\n \x03(\tB\x04\xb0\xbb\x18\x01\x12\x11\n\tresume_at\x18\x0b \x01(\x04\x12)\n\x04rows\x18\x0c \x03(\x0b\x32\x15.interbank.v1.FileRowB\x04\xb0\xbb\x18\x01\x12\x16\n\x0e\x61ll_or_nothing\x18\r \x01(\x08\"K\n\x07\x46ileRow\x12\x15\n\rtransfer_hash\x18\x01 \x01(\x06\x12\x11\n\tmemo_hash\x18\x02 \x01(\x06\x12\x16\n\x0e\x65xecution_date\x18\x03 \x01(\t\"_\n\x14RegisterFileResponse\x12\x10\n\x08replayed\x18\x01 \x01(\x08\x12\x14\n\x0chas_outcomes\x18\x03 \x01(\x08\x12\x11\n\tresume_at\x18\x04 \x01(\x04J\x04\x08\x02\x10\x03R\x06legacy\"A\n\x13\x46indOutcomesRequest\x12*\n\x08payments\x18\x01 \x03(\x0b\x32\x18.interbank.v1.PayRequest\"@\n\x14\x46indOutcomesResponse\x12(\n\x07results\x18\x01 \x03(\x0b\x32\x17.interbank.v1.PayResult2\xb8\x03\n\x0b\x46ileService\x12q\n\x0fResolveAccounts\x12$.interbank.v1.ResolveAccountsRequest\x1a%.interbank.v1.ResolveAccountsResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x12\x62\n\nCheckFunds\x12\x1f.interbank.v1.CheckFundsRequest\x1a .interbank.v1.CheckFundsResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x12h\n\x0cRegisterFile\x12!.interbank.v1.RegisterFileRequest\x1a\".interbank.v1.RegisterFileResponse\"\x11\x90\x02\x02\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x12h\n\x0c\x46indOutcomes\x12!.interbank.v1.FindOutcomesRequest\x1a\".interbank.v1.FindOutcomesResponse\"\x11\x90\x02\x01\xaa\xbb\x18\n\n\x02\x01\x02\x12\x01\x01\"\x01\x06\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -38,6 +38,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESOLVEACCOUNTSREQUEST'].fields_by_name['accounts']._serialized_options = b'\260\273\030\001'
   _globals['_RESOLVEACCOUNTSRESPONSE_BICSENTRY']._loaded_options = None
   _globals['_RESOLVEACCOUNTSRESPONSE_BICSENTRY']._serialized_options = b'8\001'
+  _globals['_CHECKFUNDSREQUEST_ROWSENTRY']._loaded_options = None
+  _globals['_CHECKFUNDSREQUEST_ROWSENTRY']._serialized_options = b'8\001'
+  _globals['_CHECKFUNDSREQUEST'].fields_by_name['rows']._loaded_options = None
+  _globals['_CHECKFUNDSREQUEST'].fields_by_name['rows']._serialized_options = b'\260\273\030\001'
   _globals['_REGISTERFILEREQUEST'].fields_by_name['payment_hashes']._loaded_options = None
   _globals['_REGISTERFILEREQUEST'].fields_by_name['payment_hashes']._serialized_options = b'\260\273\030\001'
   _globals['_REGISTERFILEREQUEST'].fields_by_name['end_to_end_ids']._loaded_options = None
@@ -46,6 +50,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REGISTERFILEREQUEST'].fields_by_name['rows']._serialized_options = b'\260\273\030\001'
   _globals['_FILESERVICE'].methods_by_name['ResolveAccounts']._loaded_options = None
   _globals['_FILESERVICE'].methods_by_name['ResolveAccounts']._serialized_options = b'\220\002\001\252\273\030\n\n\002\001\002\022\001\001\"\001\006'
+  _globals['_FILESERVICE'].methods_by_name['CheckFunds']._loaded_options = None
+  _globals['_FILESERVICE'].methods_by_name['CheckFunds']._serialized_options = b'\220\002\001\252\273\030\n\n\002\001\002\022\001\001\"\001\006'
   _globals['_FILESERVICE'].methods_by_name['RegisterFile']._loaded_options = None
   _globals['_FILESERVICE'].methods_by_name['RegisterFile']._serialized_options = b'\220\002\002\252\273\030\n\n\002\001\002\022\001\001\"\001\006'
   _globals['_FILESERVICE'].methods_by_name['FindOutcomes']._loaded_options = None
@@ -58,16 +64,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_RESOLVEACCOUNTSRESPONSE_BICSENTRY']._serialized_end=366
   _globals['_RESOLVEDACCOUNT']._serialized_start=368
   _globals['_RESOLVEDACCOUNT']._serialized_end=417
-  _globals['_REGISTERFILEREQUEST']._serialized_start=420
-  _globals['_REGISTERFILEREQUEST']._serialized_end=711
-  _globals['_FILEROW']._serialized_start=713
-  _globals['_FILEROW']._serialized_end=788
-  _globals['_REGISTERFILERESPONSE']._serialized_start=790
-  _globals['_REGISTERFILERESPONSE']._serialized_end=885
-  _globals['_FINDOUTCOMESREQUEST']._serialized_start=887
-  _globals['_FINDOUTCOMESREQUEST']._serialized_end=952
-  _globals['_FINDOUTCOMESRESPONSE']._serialized_start=954
-  _globals['_FINDOUTCOMESRESPONSE']._serialized_end=1018
-  _globals['_FILESERVICE']._serialized_start=1021
-  _globals['_FILESERVICE']._serialized_end=1361
+  _globals['_CHECKFUNDSREQUEST']._serialized_start=420
+  _globals['_CHECKFUNDSREQUEST']._serialized_end=614
+  _globals['_CHECKFUNDSREQUEST_ROWSENTRY']._serialized_start=571
+  _globals['_CHECKFUNDSREQUEST_ROWSENTRY']._serialized_end=614
+  _globals['_CHECKFUNDSRESPONSE']._serialized_start=617
+  _globals['_CHECKFUNDSRESPONSE']._serialized_end=758
+  _globals['_REGISTERFILEREQUEST']._serialized_start=761
+  _globals['_REGISTERFILEREQUEST']._serialized_end=1076
+  _globals['_FILEROW']._serialized_start=1078
+  _globals['_FILEROW']._serialized_end=1153
+  _globals['_REGISTERFILERESPONSE']._serialized_start=1155
+  _globals['_REGISTERFILERESPONSE']._serialized_end=1250
+  _globals['_FINDOUTCOMESREQUEST']._serialized_start=1252
+  _globals['_FINDOUTCOMESREQUEST']._serialized_end=1317
+  _globals['_FINDOUTCOMESRESPONSE']._serialized_start=1319
+  _globals['_FINDOUTCOMESRESPONSE']._serialized_end=1383
+  _globals['_FILESERVICE']._serialized_start=1386
+  _globals['_FILESERVICE']._serialized_end=1826
 # @@protoc_insertion_point(module_scope)

@@ -5,9 +5,12 @@ The RPCs that a client needs in order to pay a payment file, such as a CSV or IS
 and log in as described in `payment.proto`.
 
 The file itself is never sent to the gateway. The client validates the file, resolves its accounts with
-`ResolveAccounts`, registers it with `RegisterFile`, and then sends its payments with `PaymentService.PayMany`.
-Each payment ID is derived from the user, the file's name and the payment's position in the file, so submitting
-the same file again does not repeat any payment.
+`ResolveAccounts`, asks `CheckFunds` whether they cover it, registers it with `RegisterFile`, and then sends its
+payments with `PaymentService.PayMany`. Each payment ID is derived from the user, the file's name and the
+payment's position in the file, so submitting the same file again does not repeat any payment.
+
+A file that is paid all or nothing is sent with `PaymentGroupService.PayGroup` instead. The group's idempotency
+key is the payment ID that the file's first payment would otherwise have.
 """
 
 from collections import abc as _abc
@@ -145,6 +148,105 @@ class ResolvedAccount(_message.Message):
 Global___ResolvedAccount: _TypeAlias = ResolvedAccount  # noqa: Y015
 
 @_typing.final
+class CheckFundsRequest(_message.Message):
+    """The request message of `CheckFunds`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class RowsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ACCOUNT_FIELD_NUMBER: _builtins.int
+    UNPAID_MINOR_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    LEGS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    account: _builtins.str
+    """The account that the rows debit, written `user@BANK`."""
+    unpaid_minor: _builtins.int
+    """The total of the account's rows that may be unpaid, in minor units."""
+    name: _builtins.str
+    """The name of the file, as in `RegisterFileRequest`."""
+    legs: _builtins.int
+    """The number of payments in the file if it is paid all or nothing, and otherwise 0."""
+    @_builtins.property
+    def rows(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """Maps the positions of up to 20,000 of these rows, counted from 0, to their amounts in minor units. The gateway
+        subtracts each row that has an outcome or is in flight.
+        """
+
+    def _unary_response(self) -> CheckFundsResponse: ...
+    def __init__(
+        self,
+        *,
+        account: _builtins.str = ...,
+        unpaid_minor: _builtins.int = ...,
+        name: _builtins.str = ...,
+        legs: _builtins.int = ...,
+        rows: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "legs", b"legs", "name", b"name", "rows", b"rows", "unpaid_minor", b"unpaid_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckFundsRequest: _TypeAlias = CheckFundsRequest  # noqa: Y015
+
+@_typing.final
+class CheckFundsResponse(_message.Message):
+    """The response message of `CheckFunds`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IS_COVERED_FIELD_NUMBER: _builtins.int
+    UNPAID_MINOR_FIELD_NUMBER: _builtins.int
+    AVAILABLE_MINOR_FIELD_NUMBER: _builtins.int
+    IS_BANK_UNAVAILABLE_FIELD_NUMBER: _builtins.int
+    is_covered: _builtins.bool
+    """True if the account's available balance is at least `unpaid_minor`."""
+    unpaid_minor: _builtins.int
+    """The request's `unpaid_minor`, without the rows that have been started."""
+    available_minor: _builtins.int
+    """The account's available balance. It is not set for an API key without the `read` scope."""
+    is_bank_unavailable: _builtins.bool
+    """True if the account's bank did not respond. Only a total of 0 is then covered."""
+    def __init__(
+        self,
+        *,
+        is_covered: _builtins.bool = ...,
+        unpaid_minor: _builtins.int = ...,
+        available_minor: _builtins.int | None = ...,
+        is_bank_unavailable: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_available_minor", b"_available_minor", "available_minor", b"available_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_available_minor", b"_available_minor", "available_minor", b"available_minor", "is_bank_unavailable", b"is_bank_unavailable", "is_covered", b"is_covered", "unpaid_minor", b"unpaid_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__available_minor: _TypeAlias = _typing.Literal["available_minor"]  # noqa: Y015
+    _WhichOneofArgType__available_minor: _TypeAlias = _typing.Literal["_available_minor", b"_available_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__available_minor) -> _WhichOneofReturnType__available_minor | None: ...
+
+Global___CheckFundsResponse: _TypeAlias = CheckFundsResponse  # noqa: Y015
+
+@_typing.final
 class RegisterFileRequest(_message.Message):
     """The request message of `RegisterFile`."""
 
@@ -162,6 +264,7 @@ class RegisterFileRequest(_message.Message):
     END_TO_END_IDS_FIELD_NUMBER: _builtins.int
     RESUME_AT_FIELD_NUMBER: _builtins.int
     ROWS_FIELD_NUMBER: _builtins.int
+    ALL_OR_NOTHING_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name that identifies the file: the `MsgId` of a pain.001 file, or the idempotency key that the user chose
     for a CSV file. It must be 1 to 140 characters on one line. The name is scoped to the calling user and never
@@ -187,6 +290,10 @@ class RegisterFileRequest(_message.Message):
     """The position in the file of the first payment in `payment_hashes`, counted from 0."""
     resume_at: _builtins.int
     """The `resume_at` of the previous response, or 0 in the first call."""
+    all_or_nothing: _builtins.bool
+    """If true, the file is paid as one payment group, and `count` must be from 2 to 100. Its payments then have
+    other IDs, so the choice cannot be changed once the name has been used.
+    """
     @_builtins.property
     def payment_hashes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """A hash of each payment, in the order of the file. Optional.
@@ -228,10 +335,11 @@ class RegisterFileRequest(_message.Message):
         end_to_end_ids: _abc.Iterable[_builtins.str] | None = ...,
         resume_at: _builtins.int = ...,
         rows: _abc.Iterable[Global___FileRow] | None = ...,
+        all_or_nothing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "rows", b"rows", "sha256", b"sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_or_nothing", b"all_or_nothing", "count", b"count", "dates_sha256", b"dates_sha256", "dry_run", b"dry_run", "end_to_end_ids", b"end_to_end_ids", "first_position", b"first_position", "force", b"force", "name", b"name", "payment_hashes", b"payment_hashes", "payments_sha256", b"payments_sha256", "resume_at", b"resume_at", "rows", b"rows", "sha256", b"sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -40,6 +40,11 @@ class FileServiceStub:
                 request_serializer=interbank_dot_v1_dot_file__pb2.ResolveAccountsRequest.SerializeToString,
                 response_deserializer=interbank_dot_v1_dot_file__pb2.ResolveAccountsResponse.FromString,
                 _registered_method=True)
+        self.CheckFunds = channel.unary_unary(
+                '/interbank.v1.FileService/CheckFunds',
+                request_serializer=interbank_dot_v1_dot_file__pb2.CheckFundsRequest.SerializeToString,
+                response_deserializer=interbank_dot_v1_dot_file__pb2.CheckFundsResponse.FromString,
+                _registered_method=True)
         self.RegisterFile = channel.unary_unary(
                 '/interbank.v1.FileService/RegisterFile',
                 request_serializer=interbank_dot_v1_dot_file__pb2.RegisterFileRequest.SerializeToString,
@@ -67,6 +72,19 @@ class FileServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CheckFunds(self, request, context):
+        """Returns whether one of the caller's accounts covers the rows of a file that have not been started. It holds no
+        money, so a payment that is made in the meantime can still cause rows to be declined.
+
+        Send the account's total first. If that is not covered, send its rows in parts, from the last to the first,
+        each with the `unpaid_minor` of the previous response.
+
+        The call fails with `INVALID_ARGUMENT` if the account belongs to another user, or if the rows exceed a limit.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RegisterFile(self, request, context):
         """Durably records a file's hash under the file's name, and compares the file's rows with the user's payments.
 
@@ -84,10 +102,11 @@ class FileServiceServicer:
         If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
         The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
-        rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+        rows. It fails with `FAILED_PRECONDITION` in three cases, which the field in the `BadRequest` detail
         distinguishes:
 
         - `sha256`: the user has already registered different content under this name.
+        - `all_or_nothing`: the user has already submitted this name with the other choice.
         - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
         `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
         also refused if a file from the last five days had the same bytes, or the same payments and dates.
@@ -115,6 +134,11 @@ def add_FileServiceServicer_to_server(servicer, server):
                     servicer.ResolveAccounts,
                     request_deserializer=interbank_dot_v1_dot_file__pb2.ResolveAccountsRequest.FromString,
                     response_serializer=interbank_dot_v1_dot_file__pb2.ResolveAccountsResponse.SerializeToString,
+            ),
+            'CheckFunds': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckFunds,
+                    request_deserializer=interbank_dot_v1_dot_file__pb2.CheckFundsRequest.FromString,
+                    response_serializer=interbank_dot_v1_dot_file__pb2.CheckFundsResponse.SerializeToString,
             ),
             'RegisterFile': grpc.unary_unary_rpc_method_handler(
                     servicer.RegisterFile,
@@ -155,6 +179,33 @@ class FileService:
             '/interbank.v1.FileService/ResolveAccounts',
             interbank_dot_v1_dot_file__pb2.ResolveAccountsRequest.SerializeToString,
             interbank_dot_v1_dot_file__pb2.ResolveAccountsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckFunds(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/interbank.v1.FileService/CheckFunds',
+            interbank_dot_v1_dot_file__pb2.CheckFundsRequest.SerializeToString,
+            interbank_dot_v1_dot_file__pb2.CheckFundsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,9 +5,12 @@ The RPCs that a client needs in order to pay a payment file, such as a CSV or IS
 and log in as described in `payment.proto`.
 
 The file itself is never sent to the gateway. The client validates the file, resolves its accounts with
-`ResolveAccounts`, registers it with `RegisterFile`, and then sends its payments with `PaymentService.PayMany`.
-Each payment ID is derived from the user, the file's name and the payment's position in the file, so submitting
-the same file again does not repeat any payment.
+`ResolveAccounts`, asks `CheckFunds` whether they cover it, registers it with `RegisterFile`, and then sends its
+payments with `PaymentService.PayMany`. Each payment ID is derived from the user, the file's name and the
+payment's position in the file, so submitting the same file again does not repeat any payment.
+
+A file that is paid all or nothing is sent with `PaymentGroupService.PayGroup` instead. The group's idempotency
+key is the payment ID that the file's first payment would otherwise have.
 """
 
 from collections import abc as _abc
@@ -47,6 +50,15 @@ class FileServiceStub:
     The call fails with `INVALID_ARGUMENT` if the request contains more than 1,000 accounts. An unknown account
     does not fail the call, and is reported in its own result.
     """
+    CheckFunds: _grpc.UnaryUnaryMultiCallable[_file_pb2.CheckFundsRequest, _file_pb2.CheckFundsResponse]
+    """Returns whether one of the caller's accounts covers the rows of a file that have not been started. It holds no
+    money, so a payment that is made in the meantime can still cause rows to be declined.
+
+    Send the account's total first. If that is not covered, send its rows in parts, from the last to the first,
+    each with the `unpaid_minor` of the previous response.
+
+    The call fails with `INVALID_ARGUMENT` if the account belongs to another user, or if the rows exceed a limit.
+    """
     RegisterFile: _grpc.UnaryUnaryMultiCallable[_file_pb2.RegisterFileRequest, _file_pb2.RegisterFileResponse]
     """Durably records a file's hash under the file's name, and compares the file's rows with the user's payments.
 
@@ -64,10 +76,11 @@ class FileServiceStub:
     If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
     The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
-    rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+    rows. It fails with `FAILED_PRECONDITION` in three cases, which the field in the `BadRequest` detail
     distinguishes:
 
     - `sha256`: the user has already registered different content under this name.
+    - `all_or_nothing`: the user has already submitted this name with the other choice.
     - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
       `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
       also refused if a file from the last five days had the same bytes, or the same payments and dates.
@@ -93,6 +106,15 @@ class FileServiceAsyncStub(FileServiceStub):
     The call fails with `INVALID_ARGUMENT` if the request contains more than 1,000 accounts. An unknown account
     does not fail the call, and is reported in its own result.
     """
+    CheckFunds: _aio.UnaryUnaryMultiCallable[_file_pb2.CheckFundsRequest, _file_pb2.CheckFundsResponse]  # type: ignore[assignment]
+    """Returns whether one of the caller's accounts covers the rows of a file that have not been started. It holds no
+    money, so a payment that is made in the meantime can still cause rows to be declined.
+
+    Send the account's total first. If that is not covered, send its rows in parts, from the last to the first,
+    each with the `unpaid_minor` of the previous response.
+
+    The call fails with `INVALID_ARGUMENT` if the account belongs to another user, or if the rows exceed a limit.
+    """
     RegisterFile: _aio.UnaryUnaryMultiCallable[_file_pb2.RegisterFileRequest, _file_pb2.RegisterFileResponse]  # type: ignore[assignment]
     """Durably records a file's hash under the file's name, and compares the file's rows with the user's payments.
 
@@ -110,10 +132,11 @@ class FileServiceAsyncStub(FileServiceStub):
     If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
     The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
-    rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+    rows. It fails with `FAILED_PRECONDITION` in three cases, which the field in the `BadRequest` detail
     distinguishes:
 
     - `sha256`: the user has already registered different content under this name.
+    - `all_or_nothing`: the user has already submitted this name with the other choice.
     - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
       `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
       also refused if a file from the last five days had the same bytes, or the same payments and dates.
@@ -144,6 +167,21 @@ class FileServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def CheckFunds(
+        self,
+        request: _file_pb2.CheckFundsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_file_pb2.CheckFundsResponse, _abc.Awaitable[_file_pb2.CheckFundsResponse]]:
+        """Returns whether one of the caller's accounts covers the rows of a file that have not been started. It holds no
+        money, so a payment that is made in the meantime can still cause rows to be declined.
+
+        Send the account's total first. If that is not covered, send its rows in parts, from the last to the first,
+        each with the `unpaid_minor` of the previous response.
+
+        The call fails with `INVALID_ARGUMENT` if the account belongs to another user, or if the rows exceed a limit.
+        """
+
+    @_abc_1.abstractmethod
     def RegisterFile(
         self,
         request: _file_pb2.RegisterFileRequest,
@@ -165,10 +203,11 @@ class FileServiceServicer(metaclass=_abc_1.ABCMeta):
         If one part of a file has had to wait, repeat the calls for the parts before it, too.
 
         The call fails with `UNAVAILABLE` while another file, or a payment in flight, may be about to pay one of the
-        rows. It fails with `FAILED_PRECONDITION` in two cases, which the field in the `BadRequest` detail
+        rows. It fails with `FAILED_PRECONDITION` in three cases, which the field in the `BadRequest` detail
         distinguishes:
 
         - `sha256`: the user has already registered different content under this name.
+        - `all_or_nothing`: the user has already submitted this name with the other choice.
         - `force`: rows repeat payments. The violation `payments` lists up to 100 ranges of their positions, as in
           `0-3,7-7`, and up to 19 violations such as `payments[0]` say when each was paid. A request without `rows` is
           also refused if a file from the last five days had the same bytes, or the same payments and dates.

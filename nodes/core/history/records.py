@@ -195,6 +195,8 @@ class RegisteredFile(Record, frozen=True):
     registered_at_us: int = 0
     is_forced: bool = False
     """Whether the user has confirmed that its rows are to be paid, even if they repeat other payments."""
+    legs: int = 0
+    """The number of its rows if it is paid as one group, or else 0."""
 
 
 TurnoverValues = tuple[int, str, str, int, int, int, int, int, int]

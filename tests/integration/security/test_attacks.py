@@ -283,6 +283,7 @@ ATTACKS: list[tuple[str, Callable[[AttackTarget], CallResult], Any]] = [
         row
         for rpc in (
             "FileService/ResolveAccounts",
+            "FileService/CheckFunds",
             "FileService/RegisterFile",
             "FileService/FindOutcomes",
             "PaymentGroupService/PayGroup",

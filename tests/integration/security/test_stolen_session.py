@@ -65,7 +65,7 @@ READS = names("""
     CheckoutService/GetPaymentRequest CheckoutService/ListPaymentRequests CheckoutService/GetOwnCheckout
     CheckoutService/GetMandate CheckoutService/ListMandates ApiKeyService/ListApiKeys ApiKeyService/CheckScope
     FeedService/ListEvents FeedService/WatchEvents FeedService/GetStatements FileService/ResolveAccounts
-    FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
+    FileService/CheckFunds FileService/FindOutcomes OperatorService/TracePayment PasskeyService/ListPasskeys
     ApiKeyService/GetCurrentApiKey FeedService/GetDailySales PaymentService/LookUpPayee
     CashService/ListDrawers PayoutService/GetPayoutStatus PaymentGroupService/GetPaymentGroup
 """)

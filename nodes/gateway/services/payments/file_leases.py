@@ -15,7 +15,7 @@ from interbank.file_registration import FILE_LEASE_S
 from interbank.v1 import file_pb2 as pb
 from nodes.common.clock import clock
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payments.repeated_rows import has_unpaid
+from nodes.gateway.services.payments.file_rows import has_unpaid, ids_of
 
 
 @dataclass
@@ -90,11 +90,11 @@ class FileLeases:
 
     async def _has_unpaid(self, user: str, request: pb.RegisterFileRequest, hashes: Container[int]) -> bool:
         positions = {position for position, digest in _list_hashes(request) if digest in hashes}
-        return await has_unpaid(self._engine, user, request.name, positions)
+        return await has_unpaid(self._engine, ids_of(user, request), positions)
 
 
 def _is_same_file(one: pb.RegisterFileRequest, other: pb.RegisterFileRequest) -> bool:
-    return (one.name, one.sha256) == (other.name, other.sha256)
+    return (one.name, one.sha256, one.all_or_nothing) == (other.name, other.sha256, other.all_or_nothing)
 
 
 def _has_same_rows(one: pb.RegisterFileRequest, other: pb.RegisterFileRequest) -> bool:

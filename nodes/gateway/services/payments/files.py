@@ -7,11 +7,12 @@ from itertools import groupby, islice
 from msgspec.structs import replace
 
 from interbank.file_reader import FILE_PAYMENTS_MAX
-from interbank.file_registration import FILE_HASHES_MAX, FILE_IDS_MAX, FILE_ROWS_MAX
+from interbank.file_registration import FILE_HASHES_MAX, FILE_IDS_MAX, FILE_ROWS_MAX, FileIds
+from interbank.group_ids import LEGS_MAX, LEGS_MIN
 from interbank.names import format_transaction_id, is_payment_id, split_account
 from interbank.sanitize import validate_memo
+from interbank.v1 import access_pb2, file_pb2_grpc, payment_pb2
 from interbank.v1 import file_pb2 as pb
-from interbank.v1 import file_pb2_grpc, payment_pb2
 from nodes.common.clock import clock
 from nodes.core.history.hash_chain import HASH_BYTES
 from nodes.core.history.records import RegisteredFile
@@ -24,7 +25,8 @@ from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.registry.directory import resolve_accounts
 from nodes.gateway.registry.live import LiveRegistry
 from nodes.gateway.services.payments.file_leases import FileLeases
-from nodes.gateway.services.payments.repeated_rows import RECENT_US, Repeats, RowCheck, has_unpaid, row_key
+from nodes.gateway.services.payments.file_rows import check_funds, has_unpaid, ids_of, row_key
+from nodes.gateway.services.payments.repeated_rows import RECENT_US, Repeats, RowCheck
 from nodes.gateway.services.payments.service import parse_own_payment
 from nodes.rpc.context import Context, Principal, current_caller, current_principal
 from nodes.rpc.errors import (
@@ -85,11 +87,25 @@ class FileService(file_pb2_grpc.FileServiceServicer):
                 response.results.add(account=each)
         return response
 
+    async def CheckFunds(self, request: pb.CheckFundsRequest, context: Context) -> pb.CheckFundsResponse:
+        """Return whether an account of the caller covers the rows of a file that have not been started."""
+        principal = current_principal()
+        owner, bank = split_account(request.account) or ("", "")
+        if owner != principal.user:
+            raise invalid_fields(("account", f"must be an account of {principal.user}, written as user@BANK"))
+        _validate_rows(request)
+        response = await check_funds(self._engine, owner, bank, request, context.time_remaining())
+        may_read = principal.scopes is None or access_pb2.SCOPE_READ in principal.scopes
+        if response.is_bank_unavailable or not may_read:
+            response.ClearField("available_minor")
+        return response
+
     async def RegisterFile(self, request: pb.RegisterFileRequest, context: Context) -> pb.RegisterFileResponse:
         """Record a file's hash, unless its name has other content, or its rows repeat other payments."""
         _validate_registration(request)
         hashes = request.sha256, request.payments_sha256 or request.sha256, request.dates_sha256
-        file = RegisteredFile(current_principal().user, request.name, *hashes, clock.now_us(), request.force)
+        user, name, legs = ids_of(current_principal().user, request)
+        file = RegisteredFile(user, name, *hashes, clock.now_us(), request.force, legs)
         try:
             if request.payment_hashes:
                 known, _ = await self._register(file, request, dry_run=True)
@@ -110,7 +126,7 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         """Return the ``resume_at`` of the response. Raises `RpcError` if a row must not be paid, or not yet."""
         lease = self._leases.take(file.user, request)
         positions = range(request.first_position, request.first_position + len(request.payment_hashes))
-        if request.force or file.is_forced or not await has_unpaid(self._engine, file.user, file.name, positions):
+        if request.force or file.is_forced or not await has_unpaid(self._engine, _ids(file), positions):
             return 0
         newest, obstacle = request.resume_at, ""
         is_start = not newest or (lease.checking is None and not request.dry_run)
@@ -145,8 +161,10 @@ class FileService(file_pb2_grpc.FileServiceServicer):
         caller = current_caller()
 
         # One query, so that no other registration comes between the reads and the write.
-        async def register(state: GatewayState) -> tuple[RegisteredFile | None, bool]:
+        async def register(state: GatewayState) -> tuple[RegisteredFile | None, bool] | None:
             known = await state.store.find_file(file.user, file.name)
+            if bool(known.legs) != bool(file.legs) if known else await _has_other_choice(state, file):
+                return None
             if known is None and not (request.force or request.rows):
                 known = await _find_equal_file(state.store, file, request.count)
             is_newly_forced = known and known.sha256 == file.sha256 and file.is_forced and not known.is_forced
@@ -157,7 +175,14 @@ class FileService(file_pb2_grpc.FileServiceServicer):
             keys = _payment_keys(file, min(request.count, _LOOKUPS_MAX))
             return known, bool(keys and await state.store.load_decisions(keys))
 
-        known, has_outcomes = await self._engine.query(register)
+        if (found := await self._engine.query(register)) is None:
+            choice = "without" if file.legs else "with"
+            message = (
+                f"a file was already submitted as {file.name!r} {choice} the option all-or-nothing, and may have"
+                f" been paid; submit it {choice} that option again to complete it or to see its outcomes"
+            )
+            raise idempotency_conflict("all_or_nothing", message)
+        known, has_outcomes = found
         if known and known.name != file.name:
             at = self._format_time(known.registered_at_us)
             message = (
@@ -234,6 +259,21 @@ def _validate_registration(request: pb.RegisterFileRequest) -> None:
         raise invalid_fields(("rows", "must contain one item for each of the payment_hashes"))
     if request.first_position >= FILE_PAYMENTS_MAX:
         raise invalid_fields(("first_position", f"must be less than {FILE_PAYMENTS_MAX:,}"))
+    if request.all_or_nothing and not LEGS_MIN <= request.count <= LEGS_MAX:
+        raise invalid_fields(("count", f"must be from {LEGS_MIN} to {LEGS_MAX} with all_or_nothing"))
+    if request.all_or_nothing and request.first_position + len(request.payment_hashes) > request.count:
+        raise invalid_fields(("payment_hashes", "must not extend beyond the count"))
+
+
+def _validate_rows(request: pb.CheckFundsRequest) -> None:
+    if request.legs > LEGS_MAX:
+        raise invalid_fields(("legs", f"must be at most {LEGS_MAX}"))
+    if len(request.rows) > FILE_ROWS_MAX:
+        raise invalid_fields(("rows", f"must contain at most {FILE_ROWS_MAX:,} items"))
+    if max(request.rows, default=0) >= (count := request.legs or FILE_PAYMENTS_MAX):
+        raise invalid_fields(("rows", f"must have positions that are less than {count:,}"))
+    if sum(request.rows.values()) > request.unpaid_minor:
+        raise invalid_fields(("unpaid_minor", "must include the amounts of the rows"))
 
 
 def _repeats(order: payment_pb2.PayRequest, decision: Decision, principal: Principal) -> bool:
@@ -250,7 +290,18 @@ def _repeats(order: payment_pb2.PayRequest, decision: Decision, principal: Princ
 
 def _payment_keys(file: RegisteredFile, count: int) -> list[IdempotencyKey]:
     """Return the keys of the first ``count`` payments of a file."""
-    return [row_key(file.user, file.name, position) for position in range(count)]
+    return [row_key(_ids(file), position) for position in range(min(count, file.legs or count))]
+
+
+def _ids(file: RegisteredFile) -> FileIds:
+    return FileIds(file.user, file.name, file.legs)
+
+
+async def _has_other_choice(state: GatewayState, file: RegisteredFile) -> bool:
+    """Return whether the payments show that a registration with the other choice was lost in a recovery."""
+    # A group is never split, and the ID of its first leg does not depend on their number.
+    keys = _payment_keys(replace(file, legs=0 if file.legs else LEGS_MIN), file.legs or 1)
+    return any(key in state.coordinator.in_flight for key in keys) or bool(await state.store.load_decisions(keys))
 
 
 def _join_ranges(positions: list[int]) -> str:

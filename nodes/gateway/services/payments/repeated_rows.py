@@ -18,7 +18,7 @@ Rows arrive as hashes, so that a large file needs few calls, each of which searc
 
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from datetime import date, datetime, tzinfo
 from functools import partial
 from itertools import zip_longest
@@ -26,13 +26,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from interbank.file_registration import file_payment_id, hash_memo, hash_payment, hash_transfer, is_end_to_end_id
+from interbank.file_registration import hash_memo, hash_payment, hash_transfer, is_end_to_end_id
 from interbank.v1 import file_pb2 as pb
 from nodes.core.funding.batches import SAVED_DATE, ZERO_DECIMALS
-from nodes.core.models import LOST_MEMO, Decision, IdempotencyKey, Kind, Transaction
-from nodes.core.validation import parse_payment_id
+from nodes.core.models import LOST_MEMO, Decision, Kind, Transaction
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
+from nodes.gateway.services.payments.file_rows import find_decided, has_unpaid, ids_of, row_key
 from nodes.gateway.services.payments.search import SCAN_S
 from nodes.storage.copy import pages
 from nodes.storage.search import terms
@@ -47,7 +47,7 @@ _TYPED_DATE = re.compile(r"[0-9]{4}[/-][0-9]{1,2}([/-][0-9]{1,2})?|[0-9]{1,2}[/-
 _PADDED_DIGITS_MAX = 15
 _STEP_ROWS, _SUCCESSOR_ROWS = 500, 10
 _POSITION_BYTES = 4
-"""The length of the position with which a `file_payment_id` ends."""
+"""The payment IDs of one file differ only in this many bytes at their end."""
 
 _Trait = tuple[str, int, int]
 """Something that a row has in common with the payments that it repeats: a label, and up to two hashes."""
@@ -78,7 +78,8 @@ class RowCheck:
     ) -> None:
         self._engine, self._user, self._request, self._is_copy = engine, user, request, is_copy
         self._since_us, self._time_zone = since_us, time_zone
-        self._own_prefix = row_key(user, request.name, 0)[0][:-_POSITION_BYTES]
+        self._ids = ids_of(user, request)
+        self._own_prefix = row_key(self._ids, 0)[0][:-_POSITION_BYTES]
         self._transfers = {row.transfer_hash for row in request.rows}
         self._digests = set(request.payment_hashes) - {0}
         self._typed_dates = [*filter(_TYPED_DATE.fullmatch, request.end_to_end_ids)]
@@ -96,7 +97,7 @@ class RowCheck:
         traits = {trait for payment in payments for trait in self._traits_of(payment, is_recent=True)}
         rows = self._list_rows() if traits else ()
         positions = [position for position, own, _ in rows if not traits.isdisjoint(own)]
-        return await has_unpaid(self._engine, self._user, self._request.name, positions), newest
+        return await has_unpaid(self._engine, self._ids, positions), newest
 
     async def find_repeats(self, newest: int, checked: int) -> Repeats:
         """Examine the decisions from ``newest`` back to those that are ``checked``, for as long as one call may.
@@ -122,7 +123,7 @@ class RowCheck:
                 if trait[0] != "memo" or self._day_of(latest[trait]).isoformat() >= due:
                     earlier.setdefault(position, latest[trait])
         for page in pages(list(earlier)):
-            for position in await _find_decided(self._engine, self._user, self._request.name, page):
+            for position in await find_decided(self._engine, self._ids, page):
                 del earlier[position]
         return Repeats(earlier, rest.start if rest else 0, has_others)
 
@@ -201,19 +202,6 @@ class RowCheck:
         return datetime.fromtimestamp(decision.decided_at_us // 1_000_000, self._time_zone).date()
 
 
-def row_key(user: str, name: str, position: int) -> IdempotencyKey:
-    """Return the key of the payment at ``position`` in the user's file ``name``."""
-    return parse_payment_id(file_payment_id(user, name, position)), user
-
-
-async def has_unpaid(engine: PaymentEngine, user: str, name: str, positions: Iterable[int]) -> bool:
-    """Return whether any of these rows of a file has no outcome. The last rows are paid last."""
-    for page in pages(sorted(positions, reverse=True)):
-        if len(await _find_decided(engine, user, name, page)) < len(page):
-            return True
-    return False
-
-
 def _is_saved_date(end_to_end_id: str) -> bool:
     return SAVED_DATE.fullmatch(end_to_end_id.casefold().replace(" ", "")) is not None
 
@@ -225,9 +213,3 @@ def _hash_transfer(payment: Transaction) -> int:
 async def _search(query: terms.Query, sequences: range, limit: int, state: ReadState) -> Found:
     newest = min(sequences.start, state.last_sequence)
     return await search(state.store, query, range(newest, sequences.stop, -1), limit)
-
-
-async def _find_decided(engine: PaymentEngine, user: str, name: str, positions: list[int]) -> list[int]:
-    """Return those of a page of positions whose rows have an outcome."""
-    keys = {row_key(user, name, position): position for position in positions}
-    return [keys[key] for key in await engine.read(lambda state: state.store.load_decisions(set(keys)))]

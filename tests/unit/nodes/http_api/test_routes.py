@@ -43,6 +43,7 @@ def stubs():
     stubs.call, stubs.stream = partial(FakeConnection.call, stubs), partial(FakeConnection.stream, stubs)
     stubs.CheckScope.return_value = api_key_pb2.CheckScopeResponse(user="alice")
     stubs.ListEvents.return_value = feed_pb2.ListEventsResponse()
+    stubs.CheckFunds.return_value = file_pb2.CheckFundsResponse(is_covered=True)
     stubs.RegisterFile.return_value = file_pb2.RegisterFileResponse()
     stubs.ResolveAccounts.side_effect = lambda request, **_: file_pb2.ResolveAccountsResponse(
         currency="INR", local_time="2030-01-01T00:00Z", results=[{"account": text} for text in request.accounts]

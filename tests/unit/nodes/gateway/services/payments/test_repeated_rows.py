@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from interbank import DuplicateFile, FailedPrecondition, OutcomeUnknown, Unavailable, file_payer
-from interbank.file_payer import FilePayer
+from interbank.file_payer import FileOptions, FilePayer
 from interbank.file_registration import FILE_LEASE_S, hash_payment
 from interbank.models import PaymentResult
 from nodes.common.clock import clock
@@ -71,9 +71,11 @@ async def submit(services, name, rows, *, stop_after=None, outage=None, meanwhil
         return answers + [OutcomeUnknown("lost")] * (len(batch) - len(answers))
 
     timeout = 1e-9 if stop_after is not None else 60
-    payer = FilePayer("alice", call, send, lambda _: asyncio.sleep(0), asyncio.to_thread, timeout=timeout)
+    payer = FilePayer("alice", call, send, None, lambda _: asyncio.sleep(0), asyncio.to_thread, timeout=timeout)
     try:
-        await payer.pay(rows if isinstance(rows, bytes) else to_csv(rows), name, **{"dry_run": False} | options)
+        await payer.pay(
+            rows if isinstance(rows, bytes) else to_csv(rows), name, FileOptions(allow_partial=True, **options)
+        )
     except DuplicateFile as error:
         assert not paid
         services.refusal = error.mistakes[0].message

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from interbank import InvalidFile
-from interbank.file_payer import FilePayer, summarize
+from interbank.file_payer import FileOptions, FilePayer, summarize
 from interbank.file_reader import read_payment_file
 from interbank.file_registration import file_payment_id
 from interbank.models import answer_from_proto
@@ -238,15 +238,15 @@ async def test_a_file_whose_accounts_are_gone_reports_what_it_has_paid(recovered
     async def call(method, request):
         return await recovered.call("alice", method, request)
 
-    payer = FilePayer("alice", call, send, asyncio.sleep, asyncio.to_thread)
+    payer = FilePayer("alice", call, send, None, asyncio.sleep, asyncio.to_thread)
     source = csv_file("alice@SBI", [(payee, "1")] * 3)
     if is_registered:
         digest = read_payment_file(source, "salaries", "EUR").sha256
         await recovered.call("alice", "RegisterFile", name="salaries", sha256=digest)
     else:
         with pytest.raises(InvalidFile):
-            await payer.pay(csv_file("alice@SBI", [(payee, "2")] * 3), "salaries", dry_run=False)
-    summary = summarize(await payer.pay(source, "salaries", dry_run=False))
+            await payer.pay(csv_file("alice@SBI", [(payee, "2")] * 3), "salaries", FileOptions())
+    summary = summarize(await payer.pay(source, "salaries", FileOptions()))
     assert [summary[figure] for figure in ("already_paid", "paid", "declined", "unknown")] == [2, 0, 0, 1]
 
 

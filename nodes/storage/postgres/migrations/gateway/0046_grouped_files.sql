@@ -1,0 +1,2 @@
+-- See RegisteredFile in nodes/core/history/records.py.
+ALTER TABLE registered_file ADD COLUMN legs bigint NOT NULL DEFAULT 0;
