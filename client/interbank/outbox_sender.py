@@ -106,7 +106,7 @@ def classify(answer: _Answer) -> Disposition:
             return Disposition(OutboxState.DECLINED, reason, failed_leg)
         case Rejected():
             return Disposition(OutboxState.REJECTED, _describe(answer))
-        case PaymentResult() | GroupView() | Unavailable() | OutcomeUnknown() | Internal():
+        case PaymentResult() | Unavailable() | OutcomeUnknown() | Internal() | GroupView():
             return Disposition(None, _describe(answer))
         case _:
             raise DeliveryError(_describe(answer)) from answer
