@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from interbank import ClientError, NewApiKey
 from interbank.deadlines import deadlines
 from interbank.feed import STATEMENT_TIMEOUT_S
+from interbank.group_ids import list_leg_ids
 from interbank.names import payment_id_from_key
 from interbank.v1.account_pb2 import ListAccountsRequest
 from interbank.v1.admin_pb2 import ListUsersRequest
@@ -41,6 +42,12 @@ from tests.support.own_ledger import wait_for_outbox
 from tests.support.timing import wait_until
 
 _NAMES = {payment_id_from_key(step.name): step.name for step in HISTORY}
+_GROUPS = "group", "declined-group"
+_NAMES |= {
+    str(UUID(bytes=leg_id)): f"{name}-leg-{index}"
+    for name in _GROUPS
+    for index, leg_id in enumerate(list_leg_ids(UUID(payment_id_from_key(name)).bytes, 2))
+}
 _OBSERVATIONS: list[Callable[[Clients], Any]] = []
 
 
@@ -119,6 +126,11 @@ def history(clients):
 def payments(clients):
     """Unlike the list, a single payment names its refunds and the transaction that ended it."""
     return {_name(view.payment_id): clients.alice.payment(view.transaction_id) for view in clients.alice.history()}
+
+
+@observation
+def payment_groups(clients):
+    return {name: clients.alice.get_payment_group(name) for name in _GROUPS}
 
 
 @observation

@@ -10,7 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
-from interbank import ClientError, MandateTerms, NewApiKey
+from interbank import ClientError, MandateTerms, NewApiKey, PaymentOrder
 from interbank.deadlines import deadlines
 from interbank.names import payment_id_from_key, transaction_id_from_key
 from interbank.v1 import access_pb2, account_pb2, admin_pb2, api_key_pb2, payment_pb2, payout_pb2, payout_pb2_grpc
@@ -68,6 +68,11 @@ def by_alice(step: str) -> str:
 
 def pay(payer: str, payee: str, amount: str, **options: Any) -> Action:
     return order(payer.partition("@")[0], "pay", payer, payee, amount, "INR", **options)
+
+
+def pay_group(payer: str, *payees: str) -> Action:
+    legs = [PaymentOrder.create(payer, payee, "2", "INR", **_TEXTS) for payee in payees]
+    return order(payer.partition("@")[0], "pay_group", legs)
 
 
 def authorize(payer: str, amount: str, **options: Any) -> Action:
@@ -329,6 +334,7 @@ HISTORY = [
     Step("within-bank", pay("bob@HDFC", "alice@HDFC", "60"), Kind.PAYMENT),
     Step("from-own-ledger", pay("alice@SBI", "bob@ICICI", "41"), Kind.PAYMENT),
     Step("to-own-ledger", pay("alice@HDFC", "charlie@SBI", "17"), Kind.PAYMENT),
+    Step("group", pay_group("alice@HDFC", "charlie@SBI", "bob@HDFC"), Kind.PAYMENT),
     Step("mistake", pay("alice@HDFC", "charlie@SBI", "3"), Kind.PAYMENT),
     Step("reversal", reverse(by_alice("mistake")), Kind.REFUND),
     once("refused-recall", recall(by_alice("to-own-ledger"), "refuse", "--reason=delivered")),
@@ -355,6 +361,7 @@ HISTORY = [
     once("statement", import_statement),
     Step("freeze", change_account(Kind.FREEZE, "frank@HDFC"), Kind.FREEZE),
     Step("while-frozen", pay("alice@ICICI", "frank@HDFC", "1"), Reason.PAYEE_CANNOT_RECEIVE),
+    Step("declined-group", pay_group("alice@HDFC", "bob@HDFC", "frank@HDFC"), Reason.OTHER_LEG_DECLINED),
     Step("unfreeze", change_account(Kind.UNFREEZE, "frank@HDFC"), Kind.UNFREEZE),
     once("freeze-for-good", command("account", "freeze", "bob@ICICI", *BY_EVE), Kind.FREEZE),
     Step("close", change_account(Kind.CLOSE, "grace@ICICI"), Kind.CLOSE),
