@@ -20,11 +20,11 @@ from nodes.rpc.calls import find_method
 from nodes.rpc.errors import FailedPrecondition
 from nodes.spreadsheets.members_file import read_members
 from nodes.storage import database_at
-from orchestrator.admin import client as admin_client
 from orchestrator.admin.registry import user_import, users
 from orchestrator.cli.users import user
 from tests.support.fake_admin import FakeAdmin
 from tests.support.gateway.administered import Administered
+from tests.support.lazy_names import replace_everywhere
 from tests.support.registry import cached_hash
 
 pytestmark = pytest.mark.slow
@@ -102,8 +102,7 @@ async def operator(tmp_path, monkeypatch):
     await gateway.add("alice", password_hash=cached_hash("x"), accounts=[{"bank": "HDFC", "opening_minor": 100}])
     (tmp_path / "cluster.yaml").write_text(CONFIG + "console: {address: localhost:1003}\n")
     operator = Operator(gateway, tmp_path)
-    for module in admin_client, users:
-        monkeypatch.setattr(module, "connect_gateway", lambda _: nullcontext(operator))
+    replace_everywhere(monkeypatch, "orchestrator.admin.client.connect_gateway", lambda _: nullcontext(operator))
     monkeypatch.setattr(users, "is_running", lambda _: True)
     monkeypatch.setattr(importing, "fan_out", operator.ask_banks)
     yield operator

@@ -23,7 +23,6 @@ from nodes.core.participant import Participant
 from nodes.core.validation import ProtocolError
 from nodes.storage import database_at
 from nodes.wire.validation import validate_reconciliation
-from orchestrator.admin import client as admin_client
 from orchestrator.admin.money import reconcile
 from orchestrator.config.cluster_yaml import load_config
 from orchestrator.config.paths import ClusterFolder
@@ -32,6 +31,7 @@ from tests.support.cluster_files import set_database
 from tests.support.every_kind import opening
 from tests.support.fake_admin import FakeAdmin
 from tests.support.in_process_cluster import BANKS, OPENING_MINOR, InProcessCluster
+from tests.support.lazy_names import replace_everywhere
 from tests.support.recovery import declare_in_file, open_store, rebuild_gateway, recover_files
 
 pytestmark = pytest.mark.slow
@@ -160,8 +160,7 @@ def test_a_migration_carries_the_outbox(folder, run, postgres):
 @pytest.fixture
 def bank(folder, monkeypatch):
     client = FakeAdmin(Reconcile=Mock(), GetStatus=Mock())
-    for module in (admin_client, reconcile):
-        monkeypatch.setattr(module, "connect_bank", lambda *_: nullcontext(client))
+    replace_everywhere(monkeypatch, "orchestrator.admin.client.connect_bank", lambda *_: nullcontext(client))
     return client
 
 
