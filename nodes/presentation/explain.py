@@ -6,6 +6,7 @@ the node that recorded them.
 """
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -44,6 +45,7 @@ WITHOUT_PAYER = names_of(MERCHANT_ONLY)
 """The transaction kinds for payment requests. Their records contain the merchant in place of a payer."""
 CONTEXT_US = 1_000_000
 """The timeline includes node events up to this many microseconds before and after a payment."""
+_LEGS_NAMED_MAX = 5
 
 
 class Step(Enum):
@@ -150,7 +152,7 @@ def make_timeline(evidence: Evidence) -> list[TimelineEvent]:
     first_us, last_us = min(times_us) - CONTEXT_US, max(times_us) + CONTEXT_US
     nodes = {GATEWAY, *(each.node for each in events)}
     if evidence.trace:
-        nodes.update(_banks_of(evidence.trace.payment))
+        nodes.update(list_banks(evidence.trace))
     node_events = [each for each in evidence.node_events if {each.node, REPLICA_SUFFIX.sub("", each.node)} & nodes]
     events += {each.node: each for each in node_events if each.at_us < first_us}.values()
     events += [each for each in evidence.node_events if first_us <= each.at_us <= last_us]
@@ -166,24 +168,59 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
         payees = ", ".join(payment.payee_account for payment in item.payments)
         text = f"saved in the outbox: {amount} from {request.payer_account} to {payees}"
         yield TimelineEvent(int(item.saved_at * 1_000_000), "client", text)
-    if trace := evidence.trace:
-        payment = trace.payment
-        asked = [] if _is_unasked(trace, evidence.banks) else _banks_of(payment)
-        sent = f"sent prepare to {' and '.join(asked)}" if asked else "no bank was contacted"
-        text = f"started in epoch {trace.epoch}: {sent}"
-        yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text, Step.BEGUN, asked)
-        for bank_name, at_us in zip(
-            _banks_of(payment), (trace.payer_voted_at_us, trace.payee_voted_at_us), strict=False
-        ):
-            if at_us:
-                yield TimelineEvent(
-                    at_us, GATEWAY, f"received the vote of {bank_name}", Step.VOTE_RECEIVED, [bank_name]
-                )
-        if payment.outcome != payment_pb2.OUTCOME_PENDING:
-            yield TimelineEvent(
-                payment.decided_at.ToMicroseconds(), GATEWAY, f"decided: {describe_outcome(payment)}", Step.DECIDED
-            )
-    for bank in evidence.banks:
+    if not (trace := evidence.trace):
+        yield from _bank_events(evidence.banks)
+        return
+    deciding = find_deciding_leg(trace)
+    is_unasked = _is_unasked(deciding, deciding.banks if trace.legs else evidence.banks)
+    payment, asked = deciding.payment, [] if is_unasked else list_banks(trace)
+    sent = f"sent prepare to {' and '.join(asked)}" if asked else "no bank was contacted"
+    text = f"started in epoch {trace.epoch}: {sent}"
+    yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text, Step.BEGUN, asked)
+    yield from _merge_legs(trace.legs) if trace.legs else [*_vote_events(trace), *_bank_events(evidence.banks)]
+    if payment.outcome != payment_pb2.OUTCOME_PENDING:
+        text = f"decided{' all legs' if trace.legs else ''}: {describe_outcome(payment)}"
+        yield TimelineEvent(payment.decided_at.ToMicroseconds(), GATEWAY, text, Step.DECIDED)
+
+
+def find_deciding_leg(trace: PaymentTrace) -> PaymentTrace:
+    """Return the leg whose reason explains the outcome of a group. A single payment explains its own."""
+    return next((leg for leg in trace.legs if leg.payment.reason != Reason.OTHER_LEG_DECLINED), trace)
+
+
+def list_banks(trace: PaymentTrace) -> list[str]:
+    """Return the banks of a transaction, or of its whole group, beginning with the payer's."""
+    return list(dict.fromkeys(bank for each in trace.legs or [trace] for bank in _banks_of(each.payment)))
+
+
+def list_bank_errors(trace: PaymentTrace) -> dict[str, str]:
+    """Map those of these banks that could not be queried to their errors."""
+    return {bank.bank: bank.error for each in trace.legs or [trace] for bank in each.banks if bank.error}
+
+
+def _merge_legs(legs: Sequence[PaymentTrace]) -> Iterator[TimelineEvent]:
+    """Yield one event for all legs that took the same step at the same node, at the time of the last one."""
+    alike: dict[tuple[str, str], dict[int, TimelineEvent]] = defaultdict(dict)
+    for number, leg in enumerate(legs, 1):
+        for event in *_vote_events(leg), *_bank_events(leg.banks):
+            alike[event.node, event.text][number] = event
+    for events in alike.values():
+        last = max(events.values(), key=attrgetter("at_us"))
+        numbers = f"leg{'s' * (len(events) > 1)} {', '.join(map(str, events))}"
+        yield last._replace(
+            text=f"{last.text} ({numbers if len(events) <= _LEGS_NAMED_MAX else f'{len(events)} legs'})"
+        )
+
+
+def _vote_events(trace: PaymentTrace) -> Iterator[TimelineEvent]:
+    times_us = trace.payer_voted_at_us, trace.payee_voted_at_us
+    for bank, at_us in zip(_banks_of(trace.payment), times_us, strict=False):
+        if at_us:
+            yield TimelineEvent(at_us, GATEWAY, f"received the vote of {bank}", Step.VOTE_RECEIVED, [bank])
+
+
+def _bank_events(banks: Sequence[BankTrace]) -> Iterator[TimelineEvent]:
+    for bank in banks:
         for each in bank.transactions:
             if each.held_at_us and each.state != _PREPARED:
                 yield TimelineEvent(
@@ -254,7 +291,18 @@ def describe_transaction(trace: PaymentTrace) -> list[str]:
         lines.append(f"{state} by {payment.ended_by_transaction_id}")
     if payment.refund_ids:
         lines.append(f"refunded: {refunded} by {', '.join(payment.refund_transaction_ids)}")
+    if trace.legs:
+        lines += _describe_group(trace)
     return list(map(escape_unprintable, lines))
+
+
+def _describe_group(trace: PaymentTrace) -> Iterator[str]:
+    payment, legs = trace.payment, [leg.payment for leg in trace.legs]
+    total = format_money(sum(leg.amount_minor for leg in legs), payment.currency)
+    yield f"group: {payment.group_id}, {total} in {len(legs)} legs, of which this is leg {payment.leg_index + 1}"
+    for number, leg in enumerate(legs, 1):
+        amount = format_money(leg.amount_minor, leg.currency)
+        yield f"leg {number}: {amount} to {leg.payee_account}, {describe_outcome(leg)}, {leg.transaction_id}"
 
 
 def describe_request_state(request: PaymentRequest) -> str:
@@ -294,7 +342,10 @@ def conclude(evidence: Evidence) -> str:
             f"The gateway {'is recording' if is_pending else 'recorded'} this transaction on its own: no bank"
             " takes part in it."
         )
-    sentence = _conclude_from_trace(evidence, trace) if trace else _conclude_without_trace(evidence)
+    if trace is None:
+        sentence = _conclude_without_trace(evidence)
+    else:
+        sentence = _conclude_group(trace) if trace.legs else _conclude_from_trace(evidence, trace)
     if banks := [node for node in evidence.errors if node != GATEWAY]:
         sentence += f". The records of {' and '.join(banks)} could not be read"
     return escape_unprintable(f"{sentence}.")
@@ -306,7 +357,7 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     done = "paid" if Kind(payment.kind) in CUSTOMER_TRANSFERS | FUNDING else "applied"
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         sentence = f"It was {done}: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
-        if waiting := _banks_in_state(evidence, _PREPARED):
+        if waiting := _banks_in_state(evidence.banks, _PREPARED):
             sentence += f"; {' and '.join(waiting)} will post it when the decision arrives"
         return sentence
     if payment.outcome == payment_pb2.OUTCOME_DECLINED:
@@ -320,11 +371,37 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
         )
         cause = explain_decline(payment.reason, payment.payer_account, payment.payee_account)
         return f"It was not {done}: {heuristic or next(unable, cause)}"
-    vote = _PREPARED, trace.epoch  # A hold of an earlier attempt is no vote on this one.
-    voted = {bank.bank for bank in evidence.banks for it in bank.transactions if (it.state, it.key.epoch) == vote}
-    if missing := [bank for bank in _banks_of(payment) if bank not in voted]:
+    if missing := _list_silent_banks(trace, evidence.banks):
         return f"It is in flight: the gateway is waiting for the vote of {' and '.join(missing)}"
     return "It is in flight: all of its banks voted yes, and the gateway has not decided yet"
+
+
+def _conclude_group(trace: PaymentTrace) -> str:
+    deciding, records = find_deciding_leg(trace), [bank for leg in trace.legs for bank in leg.banks]
+    payment, heuristic = (
+        deciding.payment,
+        deciding.resolution and f"an operator resolved the group ({deciding.resolution})",
+    )
+    if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
+        cause = heuristic or "all of their banks voted yes, and the gateway decided to commit them together"
+        waiting = " and ".join(_banks_in_state(records, _PREPARED))
+        rest = waiting and f"; the decision has not reached {waiting} yet"
+        return f"All {len(trace.legs)} legs were paid: {cause}{rest}"
+    if payment.outcome == payment_pb2.OUTCOME_DECLINED:
+        cause = explain_decline(payment.reason, payment.payer_account, payment.payee_account)
+        return f"No leg was paid: {heuristic or f'leg {payment.leg_index + 1} was declined, because {cause}'}"
+    missing = " and ".join(
+        dict.fromkeys(bank for leg in trace.legs for bank in _list_silent_banks(leg, leg.banks))
+    )
+    state = f"is waiting for the vote of {missing}" if missing else "has not decided yet"
+    return f"The group is in flight: the gateway {state}"
+
+
+def _list_silent_banks(trace: PaymentTrace, banks: Sequence[BankTrace]) -> list[str]:
+    vote = _PREPARED, trace.epoch  # A hold of an earlier attempt is no vote on this one.
+    voted = {bank.bank for bank in banks for it in bank.transactions if (it.state, it.key.epoch) == vote}
+    voted.update(bank for event in _vote_events(trace) for bank in event.peers)
+    return [bank for bank in _banks_of(trace.payment) if bank not in voted]
 
 
 def _conclude_without_trace(evidence: Evidence) -> str:
@@ -336,7 +413,7 @@ def _conclude_without_trace(evidence: Evidence) -> str:
     facts = [
         f"{' and '.join(banks)} {verb}"
         for state, verb in ((_POSTED, "posted it"), (_PREPARED, "voted yes, but no decision has arrived yet"))
-        if (banks := _banks_in_state(evidence, state))
+        if (banks := _banks_in_state(evidence.banks, state))
     ]
     if item := evidence.item:
         reason = f" ({item.reason})" if item.reason else ""
@@ -344,5 +421,5 @@ def _conclude_without_trace(evidence: Evidence) -> str:
     return "; ".join(["Its outcome is not confirmed", *facts, gateway])
 
 
-def _banks_in_state(evidence: Evidence, state: int) -> list[str]:
-    return [bank.bank for bank in evidence.banks if any(each.state == state for each in bank.transactions)]
+def _banks_in_state(banks: Sequence[BankTrace], state: int) -> list[str]:
+    return list(dict.fromkeys(bank.bank for bank in banks for each in bank.transactions if each.state == state))

@@ -2,6 +2,7 @@
 
 The demo does not need failpoints. It pauses the payee's bank, so that the gateway cannot decide yet. The payer's
 bank votes yes and is killed with SIGKILL. Then the payee's bank resumes and votes. Every step is verified.
+The demo then goes on with a payment to three banks (`orchestrator.lab.demo_group`).
 
 If the gateway has replicas, the demo kills the gateway's leader instead of the bank, and a follower takes over.
 
@@ -13,7 +14,7 @@ unanswered when the ledger is killed.
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import NamedTuple
 
 from interbank import (
@@ -29,19 +30,17 @@ from interbank import (
 from interbank.connector import CLEARING, SUSPENSE
 from interbank.money import format_money
 from interbank.names import transaction_id_from_key
-from interbank.v1 import bank_pb2
 from interbank.v1.operator_pb2 import GetStatusRequest, GetStatusResponse, OwnLedgerStatus
 from nodes.common.errors import CommandError
-from nodes.common.waiting import TIMEOUT_S
-from nodes.control.client import describe_unready, stream_command
 from nodes.core.process_names import GATEWAY
 from nodes.core.roles import Role
 from nodes.core.settlement import check_positions, sum_paid_in
-from nodes.core.validation import parse_payment_id
-from orchestrator.admin.client import AdminClient, connect_bank
+from orchestrator.admin.client import connect_bank
 from orchestrator.admin.money.reconcile import compare_ledger
 from orchestrator.config.topology import ClusterConfig
 from orchestrator.config.users import read_example_balances, read_users
+from orchestrator.lab.demo_group import GroupDemo
+from orchestrator.lab.demo_steps import DemoSteps, is_prepared
 from orchestrator.lab.harness.checker import snapshot_positions
 from orchestrator.lab.harness.cluster import ClusterHandle
 from orchestrator.lab.harness.workload import COMMITTED
@@ -83,17 +82,14 @@ def choose_accounts(config: ClusterConfig) -> DemoConfig:
     return DemoConfig(payer, payer_bank, next((name for name in payees if name != payer), payer), payee_bank)
 
 
-class Demo:
-    """One run of the demo on a running cluster. ``log`` is called with a line for each step as it happens."""
+class Demo(DemoSteps):
+    """One run of the demo."""
 
     def __init__(self, cluster: ClusterHandle, accounts: DemoConfig, log: Callable[[str], None]) -> None:
-        self._cluster = cluster
+        super().__init__(cluster, log, time.monotonic())
         self._accounts = accounts
-        self._log = log
-        self._currency = cluster.config.currency
         payer, payee = f"{accounts.payer}@{accounts.payer_bank}", f"{accounts.payee}@{accounts.payee_bank}"
         self._request = PaymentOrder(new_payment_id(), payer, payee, _AMOUNT_MINOR, self._currency, "demo")
-        self._started_s = time.monotonic()
 
     def run(self) -> None:
         """Run all steps. Raises `CommandError` or `interbank.ClientError` if one fails."""
@@ -117,10 +113,11 @@ class Demo:
                 if is_replicated
                 else f"{payer_bank} has restarted and applied the decision",
             )
+            if not is_replicated:
+                self._log(draw_diagram(self._accounts, outcome))
+                GroupDemo(self._cluster, self._log, self._started_s, client, self._request.payer_account).run()
         total = self._format(self._check_positions()[self._currency])
         self._step(f"all ledgers add up: customers own {total}, exactly the amount that was paid in")
-        if not is_replicated:
-            self._log(draw_diagram(self._accounts, outcome))
 
     def _check_positions(self) -> Mapping[str, int]:
         """Return what was paid in, by currency."""
@@ -267,14 +264,6 @@ class Demo:
             self._await(has_voted, f"{payer_bank} voted yes")
             yield response
 
-    @contextmanager
-    def _paused(self, process: str) -> Iterator[None]:
-        """Pause a process. It resumes when the connection closes, even if this process is killed."""
-        pause = {"do": "pause", "node": process, "for_s": TIMEOUT_S}
-        with closing(stream_command(self._cluster.folder.control_socket, pause)) as paused:
-            next(paused, None)
-            yield
-
     def _read_balance(self, client: Client) -> Balance:
         if balances := client.balances(self._accounts.payer_bank).balances:
             return balances[0]
@@ -285,19 +274,6 @@ class Demo:
             balance = self._read_balance(client)
             return (balance.posted_minor, balance.held_minor) == (posted_minor, 0)
         return False
-
-    def _await(self, condition: Callable[[], bool], description: str) -> None:
-        if not self._cluster.poll(condition):
-            unready = describe_unready(list(self._cluster.nodes().values()))
-            hint = f"these nodes are not serving: {unready}" if unready else "see `cluster logs`"
-            raise CommandError(f'the cluster makes no progress towards the step "{description}"; {hint}')
-        self._step(description)
-
-    def _step(self, description: str) -> None:
-        self._log(f"{time.monotonic() - self._started_s:6.2f} s  {description}")
-
-    def _format(self, amount_minor: int) -> str:
-        return format_money(amount_minor, self._currency)
 
 
 def draw_diagram(accounts: DemoConfig, outcome: str) -> str:
@@ -312,9 +288,3 @@ def draw_diagram(accounts: DemoConfig, outcome: str) -> str:
 {indent}│{" " * span}│
 {indent}└{"─" * span}┴─ decision: {outcome.upper()} ──> {payer}
 """
-
-
-def is_prepared(bank: AdminClient, payment_id: str) -> bool:
-    """Return whether a bank has voted yes on a payment and has not received the decision."""
-    found = bank.call(bank_pb2.GetTransactionsRequest(payment_id=parse_payment_id(payment_id)))
-    return any(transaction.state == bank_pb2.TRANSACTION_STATE_PREPARED for transaction in found.transactions)

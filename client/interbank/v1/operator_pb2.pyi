@@ -1128,7 +1128,7 @@ class TracePaymentRequest(_message.Message):
     payment_id: _builtins.str
     """The transaction ID, which begins with `txn_`. A bare payment ID is also accepted, and matches the transactions
     of every initiator who has used that ID. For a customer, it matches only the transaction that the customer
-    ordered. Required.
+    ordered. The ID of a payment group, or the payment ID of its idempotency key, selects its first leg. Required.
     """
     def _unary_response(self) -> TracePaymentResponse: ...
     def __init__(
@@ -1192,6 +1192,7 @@ class PaymentTrace(_message.Message):
     MERCHANT_NAME_FIELD_NUMBER: _builtins.int
     PERSON_NAME_FIELD_NUMBER: _builtins.int
     TILL_NAME_FIELD_NUMBER: _builtins.int
+    LEGS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The gateway's epoch in which the transaction was decided, or the current epoch if it is still in flight."""
     resolution: _builtins.str
@@ -1252,6 +1253,12 @@ class PaymentTrace(_message.Message):
         idempotency key are omitted.
         """
 
+    @_builtins.property
+    def legs(self) -> _containers.RepeatedCompositeFieldContainer[Global___PaymentTrace]:
+        """If the transaction is a leg of a payment group, the traces of all its legs, in order. Only the payer and staff
+        receive them.
+        """
+
     def __init__(
         self,
         *,
@@ -1271,10 +1278,11 @@ class PaymentTrace(_message.Message):
         merchant_name: _builtins.str = ...,
         person_name: _builtins.str = ...,
         till_name: _builtins.str = ...,
+        legs: _abc.Iterable[Global___PaymentTrace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["payment", b"payment", "payment_request", b"payment_request", "reference", b"reference"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "till_name", b"till_name", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "banks", b"banks", "epoch", b"epoch", "initiator", b"initiator", "is_cash", b"is_cash", "kind", b"kind", "legs", b"legs", "merchant_name", b"merchant_name", "payee_voted_at_us", b"payee_voted_at_us", "payer_voted_at_us", b"payer_voted_at_us", "payment", b"payment", "payment_request", b"payment_request", "person_name", b"person_name", "reference", b"reference", "resolution", b"resolution", "till_name", b"till_name", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

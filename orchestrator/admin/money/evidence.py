@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from interbank import NotFound, Outbox, OutcomeUnknown, Unavailable
+from interbank.group_ids import first_leg_id
 from interbank.names import split_transaction_id
 from interbank.v1.bank_pb2 import TRANSACTION_STATE_PREPARED, GetTransactionsRequest
 from interbank.v1.operator_pb2 import BankTrace, PaymentTrace, TracePaymentRequest
@@ -18,7 +19,14 @@ from nodes.common.local_time import format_with_offset
 from nodes.core.models import BY_GATEWAY, BY_OPERATOR, Kind
 from nodes.core.process_names import GATEWAY
 from nodes.core.validation import parse_payment_id
-from nodes.presentation.explain import Evidence, TimelineEvent, parse_microseconds, read_node_events, record_events
+from nodes.presentation.explain import (
+    Evidence,
+    TimelineEvent,
+    list_bank_errors,
+    parse_microseconds,
+    read_node_events,
+    record_events,
+)
 from nodes.telemetry.archives import list_files, list_files_near, list_logs, read_lines
 from orchestrator.admin.client import NO_RESPONSE, connect_gateway, query_banks
 from orchestrator.admin.money.in_doubt import describe_in_doubt
@@ -49,10 +57,16 @@ def gather_evidence(config: ClusterConfig, name: str) -> list[Evidence]:
     statuses: dict[str, str] = {}
     if traces:
         banks = [bank for trace in traces.values() for bank in trace.banks]
-        errors = {bank.bank: bank.error for bank in banks if bank.error}
+        errors = {bank: error for trace in traces.values() for bank, error in list_bank_errors(trace).items()}
     else:
-        request = GetTransactionsRequest(payment_id=parse_payment_id(payment_id))
-        results, bank_errors = query_banks(config, lambda bank: list(bank.call(request).transactions))
+        key_id = parse_payment_id(payment_id)  # Unless it is part of a transaction ID, it may name a group.
+        requests = [
+            GetTransactionsRequest(payment_id=it)
+            for it in (key_id, *(() if initiator else [first_leg_id(key_id)]))
+        ]
+        results, bank_errors = query_banks(
+            config, lambda bank: [record for request in requests for record in bank.call(request).transactions]
+        )
         banks = [BankTrace(bank=bank, transactions=transactions) for bank, transactions in results.items()]
         if not errors:
             statuses = _in_doubt_statuses(config, banks)
@@ -85,6 +99,7 @@ def _find_requests(logs: Path, payment_id: str, evidence: Evidence) -> list[Time
     if evidence.initiator == BY_GATEWAY:
         return []
     times_us = [event.at_us for event in record_events(evidence)]
+    payment_id = evidence.trace.payment.payment_id if evidence.trace else payment_id
     return audit_log_events(logs, payment_id, evidence.initiator, times_us)
 
 

@@ -14,6 +14,7 @@ from uuid import UUID
 import click
 lazy from google.protobuf.json_format import MessageToDict
 
+from interbank.group_ids import parse_group_id
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
 from nodes.common.errors import CommandError
@@ -39,6 +40,7 @@ lazy from interbank.v1.bank_pb2 import TransactionState
 lazy from interbank.v1.operator_pb2 import PaymentTrace, TracePaymentRequest
 lazy from nodes.common.progress import show_waiting
 lazy from nodes.core.kinds import GATEWAY_ONLY
+lazy from nodes.presentation.diagram import draw_text, make_diagram
 lazy from nodes.presentation.explain import (
     WITHOUT_PAYER,
     conclude,
@@ -253,9 +255,9 @@ def _describe_line_outcome(line: dict[str, Any]) -> str:
 
 
 def _parse_name(text: str) -> str:
-    """Validate a transaction id or a key, and keep it as it was written, for errors."""
+    """Validate an id or a key, and keep it as it was written, for errors. A group's id names its first leg."""
     id_from_name(text)
-    return text
+    return format_transaction_id(*first_leg) if (first_leg := parse_group_id(text)) else text
 
 
 @payment.command("show")
@@ -313,6 +315,9 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
     The command merges the records of the client's outbox, the gateway, the banks, the audit log and the supervisor
     into one timeline. Each timestamp comes from the clock of the node that recorded the event.
 
+    For a payment group, pass its ID, its key or the ID of any leg. The command then explains all legs together,
+    and draws a diagram with a lane for each bank.
+
     \b
     Examples:
       cluster payment explain txn_AYkKXayWd0u8zrMCCZqAV2FsaWNlANEU
@@ -332,9 +337,12 @@ def payment_explain(*, name: str, output: str, folder: ClusterFolder) -> None:
                 "transaction_id": format_transaction_id(payment_uuid.bytes, evidence.initiator),
                 "payment_id": str(payment_uuid),
             }
+            if evidence.trace:  # The key of a group is not the payment ID of its first leg.
+                ids = {field: getattr(evidence.trace.payment, field) for field in ids}
             click.echo(json.dumps(ids | parts))
         else:
-            _echo([*summary, *render_table(rows), conclusion])
+            lanes = ["", *draw_text(make_diagram(evidence)), ""] if evidence.trace and evidence.trace.legs else []
+            _echo([*summary, *render_table(rows), *lanes, conclusion])
 
 
 # -- indoubt --------------------------------------------------------------------

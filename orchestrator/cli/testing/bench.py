@@ -255,8 +255,11 @@ def demo(*, output: str, folder: ClusterFolder) -> None:
 
     The command starts the cluster if it is not running. A customer of the first bank in cluster.yaml then pays a
     customer of the second bank. The first bank votes to accept the payment, and is killed with SIGKILL before it
-    learns the gateway's decision. It restarts, asks the gateway for the decision, and posts the payment. Finally,
-    the command adds up the ledgers of all banks to show that no money was created or lost.
+    learns the gateway's decision. It restarts, asks the gateway for the decision, and posts the payment.
+
+    The customer then pays three banks in one payment group. One bank is killed after its vote, and all three legs
+    commit. In a second group, a bank votes no, and nobody is paid. Finally, the command adds up the ledgers of all
+    banks to show that no money was created or lost.
 
     If the gateway has replicas, the demo kills the gateway's leader instead, while the first bank is holding the
     money. A follower takes over, and the payment completes exactly once.

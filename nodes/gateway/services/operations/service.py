@@ -1,27 +1,23 @@
 """The service with which operators trace and search payments, take snapshots and resolve in-doubt attempts."""
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
 
-from google.protobuf.field_mask_pb2 import FieldMask
 from msgspec import json
 
 from interbank.deadlines import deadlines
 from interbank.names import is_user_name
-from interbank.v1 import bank_pb2, operator_pb2_grpc, payment_pb2
+from interbank.v1 import bank_pb2, operator_pb2_grpc
 from interbank.v1 import operator_pb2 as pb
 from nodes.common.clock import clock
 from nodes.common.failpoints import failpoint
 from nodes.common.scheduling.read_scheduler import QueueFull
-from nodes.core.coordinator import PendingAttempt
 from nodes.core.heuristic import InDoubtStatus, Resolution, ResolutionError
 from nodes.core.history.records import Recovery
-from nodes.core.kinds import GATEWAY_ONLY
-from nodes.core.models import BY_OPERATOR, AttemptKey, Decision, Transaction
-from nodes.core.roles import Role
+from nodes.core.models import AttemptKey
 from nodes.core.validation import IN_DOUBT_MAX, ProtocolError
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.banks.readmission import (
@@ -36,7 +32,6 @@ from nodes.gateway.banks.snapshots import SnapshotUnavailable
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
-from nodes.gateway.services.cash.rescued import is_paid_in_cash
 from nodes.gateway.services.operations import actions
 from nodes.gateway.services.operations.figures import Figures
 from nodes.gateway.services.operations.in_doubt import (
@@ -44,17 +39,11 @@ from nodes.gateway.services.operations.in_doubt import (
     prepare_rulings,
     validate_justification,
 )
+from nodes.gateway.services.operations.traces import trace_payment
 from nodes.gateway.services.payments.codec import keys_from_request
-from nodes.gateway.services.payments.lookup import Selector, parse_id
-from nodes.gateway.services.payments.payout_labels import label_payouts_in
+from nodes.gateway.services.payments.lookup import parse_id
 from nodes.gateway.services.payments.search import search_payments
 from nodes.gateway.services.payments.submitter import actor_of
-from nodes.gateway.services.payments.views import (
-    describe_payment,
-    describe_request_states,
-    find_merchant_names,
-    find_person_names,
-)
 from nodes.gateway.services.proposals.action import runs
 from nodes.rpc.context import Context, current_caller
 from nodes.rpc.errors import FailedPrecondition, NotFound, PermissionDenied, Unavailable, invalid_fields
@@ -70,29 +59,12 @@ from nodes.wire.codec import (
     head_to_proto,
     key_from_proto,
     keys_from_proto,
-    reference_to_proto,
 )
 from nodes.wire.validation import validate_bank_snapshot
 
 _IN_DOUBT_LISTED = 200
 _CONNECT_POLL_S = 0.02
 _REBUILD_POLL_S = 1.0
-_CUSTOMER_FIELDS = FieldMask(
-    paths=[
-        "payment",
-        "epoch",
-        "kind",
-        "reference",
-        "payer_voted_at_us",
-        "payee_voted_at_us",
-        "initiator",
-        "payment_request",
-        "merchant_name",
-        "person_name",
-        "till_name",
-    ]
-)
-_CUSTOMER_BANK_FIELDS = FieldMask(paths=["key", "state", "reason", "at_us", "held_at_us"])
 
 
 class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
@@ -106,40 +78,7 @@ class OperatorService(operator_pb2_grpc.OperatorServiceServicer):
 
     async def TracePayment(self, request: pb.TracePaymentRequest, context: Context) -> pb.TracePaymentResponse:
         """Return the gateway's and the banks' records of each transaction that matches the requested ID."""
-        selector = parse_id("payment_id", request.payment_id)
-        payment_id = selector.payment_id
-        principal = current_caller().principal
-        viewer = principal.user if principal and principal.role == Role.CUSTOMER else BY_OPERATOR
-        if not (
-            traces := await self._engine.query(lambda state: _traces(state, selector.scoped_to(viewer), viewer))
-        ):
-            if viewer == BY_OPERATOR:
-                raise NotFound(f"no user has a payment {request.payment_id}")
-            if (
-                self._engine.coordinator.may_lack_records
-            ):  # A customer might conclude that it is safe to pay again.
-                raise Unavailable("the gateway's records may be incomplete", retry_after_s=OPERATOR_RETRY_AFTER_S)
-            raise NotFound(f"{viewer} has no payment {request.payment_id}")
-        participants = {bank for trace in traces.values() for bank in _participants(trace)}
-        responses, errors = await fan_out(
-            [
-                connection
-                for connection in self._engine.banks.sorted_connections()
-                if connection.name in participants
-            ],
-            lambda connection: connection.get_transactions(payment_id),
-        )
-        # Read again: a transaction may have been decided while the banks were queried.
-        names_people = viewer != BY_OPERATOR and current_caller().identity.is_console
-        traces = await self._engine.query(
-            lambda state: _traces(state, selector.scoped_to(viewer), viewer, names_people=names_people)
-        )
-        for initiator, trace in traces.items():
-            reports = _bank_traces(responses, errors, initiator)
-            trace.banks.extend(report for report in reports if report.bank in _participants(trace))
-        return pb.TracePaymentResponse(
-            traces=traces.values() if viewer == BY_OPERATOR else map(_for_customer, traces.values())
-        )
+        return pb.TracePaymentResponse(traces=await trace_payment(self._engine, request.payment_id))
 
     async def SearchPayments(
         self, request: pb.SearchPaymentsRequest, context: Context
@@ -407,95 +346,6 @@ def _ledger_from_proto(bank: str, report: bank_pb2.CompareHeadsResponse) -> Ledg
         clearing_from_proto(report.ledger),
         keys_from_proto(report.in_doubt[:IN_DOUBT_MAX]),
     )
-
-
-async def _traces(
-    state: GatewayState, selector: Selector, viewer: str, *, names_people: bool = False
-) -> dict[str, pb.PaymentTrace]:
-    """Return the gateway's part of the trace of each decided or in-flight transaction with an id, by initiator.
-
-    ``viewer`` is `BY_OPERATOR`, or the customer to whose transactions the result is restricted.
-    """
-    resolutions = {each.attempt: f"{each.actor}: {each.reason}" for each in await state.store.resolutions()}
-    records: list[Decision | PendingAttempt] = [
-        *await state.store.decisions_of(selector.payment_id),
-        *state.coordinator.in_flight.values(),
-    ]
-    records = [record for record in records if selector.matches(record.transaction.key)]
-    requests, traces = await describe_request_states(state.store, records), {}
-    merchants = {} if viewer == BY_OPERATOR else await find_merchant_names(state.store, records, viewer)
-    decisions = [record for record in records if isinstance(record, Decision)]
-    people = await find_person_names(state.store, decisions, viewer) if names_people else {}
-    for record in records:
-        transaction = record.transaction
-        is_visible = (
-            record.is_visible_to(viewer) if isinstance(record, Decision) else viewer == transaction.initiator
-        )
-        if not is_visible and viewer != BY_OPERATOR:
-            continue
-        epoch, message, window = state.coordinator.epoch, await describe_payment(state.store, record, viewer), 0
-        if isinstance(record, Decision):
-            epoch, window = record.epoch, state.windows.number_of(record.sequence)
-        if viewer == BY_OPERATOR:
-            message.ClearField("direction")  # The operator is not a party.
-        else:
-            await label_payouts_in([message], state)
-        traces[transaction.initiator] = pb.PaymentTrace(
-            payment=message,
-            initiator=transaction.initiator,
-            actor=transaction.actor,
-            is_cash=viewer == BY_OPERATOR and await is_paid_in_cash(state.store, record),
-            epoch=epoch,
-            resolution=resolutions.get(AttemptKey(*transaction.key, epoch), ""),
-            kind=payment_pb2.TransactionKind.ValueType(transaction.kind),
-            reference=reference_to_proto(transaction.reference) if transaction.reference else None,
-            payer_voted_at_us=record.payer_voted_at_us,
-            payee_voted_at_us=record.payee_voted_at_us,
-            window=window,
-            payment_request=requests.get(transaction.key),
-            merchant_name=merchants.get(message.transaction_id, ""),
-            person_name=people.get(message.transaction_id, ""),
-            till_name=await _name_till(state, transaction, viewer),
-        )
-    return traces
-
-
-async def _name_till(state: GatewayState, sale: Transaction, viewer: str) -> str:
-    """Return the name of a sale's till, unless the viewer is neither its stall nor staff."""
-    if not sale.till_id or viewer not in (sale.payee, BY_OPERATOR):
-        return ""
-    till = await state.store.registry.find_api_key(sale.payee, sale.till_id)
-    return till.name if till else ""
-
-
-def _for_customer(trace: pb.PaymentTrace) -> pb.PaymentTrace:
-    """Copy what a customer may see of a trace, so that a new field is private until it is listed here."""
-    shown = pb.PaymentTrace(resolution=trace.resolution and "by hand")
-    _CUSTOMER_FIELDS.MergeMessage(trace, shown)
-    for bank in trace.banks:
-        copy = shown.banks.add(bank=bank.bank, error=bank.error and "it does not respond")
-        for record in bank.transactions:
-            _CUSTOMER_BANK_FIELDS.MergeMessage(record, copy.transactions.add())
-    return shown
-
-
-def _participants(trace: pb.PaymentTrace) -> set[str]:
-    """Return the banks that take part in a transaction. No other bank is asked about it, or believed."""
-    accounts = (
-        () if int(trace.kind) in GATEWAY_ONLY else (trace.payment.payer_account, trace.payment.payee_account)
-    )
-    return {account.rpartition("@")[2] for account in accounts}
-
-
-def _bank_traces(
-    responses: Mapping[str, bank_pb2.GetTransactionsResponse], errors: Mapping[str, str], initiator: str
-) -> list[pb.BankTrace]:
-    """Return the banks that have records of this initiator, and the unavailable banks, ordered by name."""
-    traces = [pb.BankTrace(bank=bank, error=error) for bank, error in errors.items()]
-    for bank, response in responses.items():
-        if transactions := [record for record in response.transactions if record.key.payer == initiator]:
-            traces.append(pb.BankTrace(bank=bank, transactions=transactions))
-    return sorted(traces, key=lambda trace: trace.bank)
 
 
 async def _store_horizon(state: GatewayState, horizon: Horizon) -> bool:

@@ -6,17 +6,18 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Depends, Request, Response
 
 from interbank import NotFound
+from interbank.group_ids import parse_group_id
 from interbank.names import TRANSACTION_ID_RULE, is_payment_id, parse_transaction_id
 from interbank.v1 import admin_pb2, checkout_pb2, operator_pb2, payment_pb2, payment_recall_pb2
 from nodes.core.kinds import GATEWAY_ONLY, REFUNDABLE, WITHOUT_POSTING
 from nodes.core.models import Kind, Outcome, Reason
 from nodes.http_server.problems import invalid_request
-from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, make_timeline
+from nodes.presentation.diagram import make_diagram
+from nodes.presentation.explain import WITHOUT_PAYER, Evidence, conclude, list_bank_errors, make_timeline
 from nodes.web.base.pages import live, page, render
 from nodes.web.base.periods import read_months
 from nodes.web.base.sessions import CurrentSession, Session
 from nodes.web.base.state import Console, CurrentConsole
-from nodes.web.customers.wallet.diagram import make_diagram
 
 KINDS, OUTCOMES, REASONS = ({each.value: each.name.lower() for each in kind} for kind in (Kind, Outcome, Reason))
 NAMES = {"kinds": KINDS, "outcomes": OUTCOMES, "reasons": REASONS, "without_payer": WITHOUT_PAYER}
@@ -26,8 +27,8 @@ router = APIRouter(prefix="/payments")
 
 
 async def _valid_id(name: str) -> str:
-    """Return a transaction id or a bare payment id."""
-    if parse_transaction_id(name):
+    """Return a transaction id, the id of a group, or a bare payment id."""
+    if parse_transaction_id(name) or parse_group_id(name):
         return name
     if not is_payment_id(name.lower()):
         raise invalid_request(("id", f"{TRANSACTION_ID_RULE}; the search box also accepts an idempotency key"))
@@ -79,7 +80,7 @@ async def _describe(console: Console, session: Session, trace: operator_pb2.Paym
         trace=trace,
         initiator=trace.initiator,
         banks=[each for each in trace.banks if each.transactions],
-        errors={each.bank: each.error for each in trace.banks if each.error},
+        errors=list_bank_errors(trace),
         node_events=await console.list_node_events(),
     )
     has_window = trace.window and session.role != "customer"

@@ -4,6 +4,7 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Annotated, Any, Literal
 from urllib.parse import urlencode
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from fastapi import APIRouter, Query, Request, Response
@@ -12,6 +13,7 @@ from pydantic import BaseModel, BeforeValidator, Field
 from interbank import InvalidArgument, OutcomeUnknown, Unavailable
 from interbank.csv_writer import Amount, Dialect, Row
 from interbank.deadlines import deadlines
+from interbank.group_ids import first_leg_id, parse_group_id
 from interbank.names import (
     fold_bank,
     fold_user,
@@ -85,7 +87,7 @@ async def list_payments(
     A search for an ID redirects to that transaction's page, which also works for a payment that is still in
     flight.
     """
-    if parse_transaction_id(search.q):
+    if parse_transaction_id(search.q) or parse_group_id(search.q):
         return redirect(f"/payments/{search.q}")
     if is_payment_id(search.q.lower()):
         return redirect(f"/payments/{search.q.lower()}")
@@ -200,7 +202,8 @@ async def _search(
     if search.reference:
         conditions.append({"short_reference": search.reference})
     with suppress(ValueError):
-        conditions.append({"payment_id": id_from_name(search.q)})
+        conditions.append({"payment_id": (payment_id := id_from_name(search.q))})
+        conditions.append({"payment_id": str(UUID(bytes=first_leg_id(UUID(payment_id).bytes)))})  # a group's key
     requests = [operator_pb2.SearchPaymentsRequest(**filters | each) for each in conditions]
     pages = [
         await session.call(console, it, deadlines.attempt_s if it.short_reference else None) for it in requests

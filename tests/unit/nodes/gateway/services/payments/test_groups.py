@@ -2,8 +2,14 @@
 
 import pytest
 
+from interbank.names import payment_id_from_key
 from interbank.v1 import payment_pb2
 from nodes.core.models import Reason
+from nodes.gateway.services.operations.traces import trace_payment
+from nodes.presentation.diagram import draw_text, make_diagram
+from nodes.presentation.explain import Evidence, Step, record_events
+from nodes.rpc.context import set_caller
+from nodes.rpc.errors import NotFound
 from tests.support.gateway.calling import assert_fields, payment, refusal
 
 
@@ -93,3 +99,20 @@ async def test_a_key_names_one_group_or_one_payment(services):
     for name in (paid.group_id, paid.legs[0].transaction_id, paid.legs[0].payment_id):
         again = services.call("alice", "PayGroup", **group(idempotency_key=name))
         assert await refusal(again) == "INVALID_ARGUMENT idempotency_key"
+
+
+async def test_the_trace_of_a_leg_has_the_whole_group_for_its_payer_but_not_for_its_payee(services):
+    paid = (await services.call("alice", "PayGroup", **group())).group
+    ids, engine = [it.transaction_id for it in paid.legs], services.gateway.engine
+    for name in paid.group_id, payment_id_from_key("payroll"), ids[1]:
+        [trace] = await trace_payment(engine, name)
+        assert [it.payment.transaction_id for it in trace.legs] == ids
+    steps = [event.step for event in record_events(Evidence(trace=trace))]
+    assert steps == [Step.BEGUN, Step.VOTE_RECEIVED, Step.DECIDED], "equal steps of the legs are one event"
+    assert draw_text(make_diagram(Evidence(trace=trace)))[0].split() == ["client", "gateway", "HDFC"]
+    set_caller(await services.log_in("bob"))
+    [trace] = await trace_payment(engine, ids[1])
+    assert_fields(trace.payment, group_id="")
+    assert not trace.legs
+    with pytest.raises(NotFound):
+        await trace_payment(engine, payment_id_from_key("payroll"))

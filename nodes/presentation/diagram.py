@@ -1,4 +1,4 @@
-"""Lays out the two-phase commit of a payment as a sequence diagram, which diagram.html.j2 draws.
+"""Lays out the two-phase commit of a payment as a sequence diagram, which `draw_text` or diagram.html.j2 draws.
 
 Rows are in chronological order but not to scale, because a vote takes a millisecond while a restart takes a
 second. Labels never quote a log, so all of them are safe to show to a customer.
@@ -13,7 +13,16 @@ from interbank.v1.payment_pb2 import OUTCOME_COMMITTED, Payment
 from nodes.core.kinds import GATEWAY_ONLY
 from nodes.core.models import Kind, Reason
 from nodes.core.process_names import GATEWAY
-from nodes.presentation.explain import CONTEXT_US, REPLICA_SUFFIX, Evidence, Step, TimelineEvent, record_events
+from nodes.presentation.explain import (
+    CONTEXT_US,
+    REPLICA_SUFFIX,
+    Evidence,
+    Step,
+    TimelineEvent,
+    find_deciding_leg,
+    list_banks,
+    record_events,
+)
 
 _CLIENT = "client"
 _ENDED_BY = {
@@ -52,19 +61,34 @@ class Diagram:
 
 def make_diagram(evidence: Evidence) -> Diagram:
     """Return the diagram for a payment. ``evidence`` must contain a record from the gateway or from a bank."""
-    records = sorted(record_events(evidence), key=attrgetter("at_us"))
-    payment = evidence.trace.payment if evidence.trace else Payment()
-    accounts = (
-        ()
-        if payment.kind and Kind(payment.kind) in GATEWAY_ONLY
-        else (payment.payer_account, payment.payee_account)
-    )
-    parties = (each.rpartition("@")[2] for each in accounts if each)
+    records = sorted((it for it in record_events(evidence) if it.step is not Step.OTHER), key=attrgetter("at_us"))
+    payment = find_deciding_leg(evidence.trace).payment if evidence.trace else Payment()
+    parties = list_banks(evidence.trace) if evidence.trace else []
     lifelines = list(dict.fromkeys([_CLIENT, GATEWAY, *parties, *(each.node for each in records)]))
     events = sorted([*records, *_faults(evidence, records, lifelines)], key=attrgetter("at_us"))
     rows = [row for event in events for row in _rows(event, payment, records, lifelines)]
     origin = next((each for each in records if each.step is Step.BEGUN), records[0])
     return Diagram(lifelines, rows, list(_bars(rows)), origin.at_us)
+
+
+def draw_text(diagram: Diagram) -> list[str]:
+    """Return a diagram as lines for a terminal, with a lane for each node and the labels on the right."""
+    lane = max(map(len, diagram.lifelines)) + 2
+    x = {name: index * lane + lane // 2 for index, name in enumerate(diagram.lifelines)}
+    lines = ["".join(name.center(lane) for name in diagram.lifelines).rstrip()]
+    for index, row in enumerate(diagram.rows):
+        down = {name for kind, name, first, last in diagram.bars if kind == "outage" and first < index < last}
+        cells = [" "] * (lane * len(x))
+        for name, at in x.items():
+            cells[at] = "┊" if name in down else "│"
+        if row.target:
+            left, right = sorted((x[row.node], x[row.target]))
+            shaft = "─" * (right - left - 2)
+            cells[left + 1 : right] = f"{shaft}>" if x[row.node] == left else f"<{shaft}"
+        else:
+            cells[x[row.node]] = "✗" if row.color == "fault" else "●"
+        lines.append("".join(cells) + row.label)
+    return lines
 
 
 def _faults(
@@ -118,7 +142,8 @@ def _rows(  # noqa: PLR0911 - one case for each step
     node = _lifeline(event.node, lifelines)
     match event.step:
         case Step.BEGUN:
-            request = Row(_CLIENT, Kind(payment.kind).name.lower().replace("_", " "), "blue", GATEWAY, event)
+            kind = "group" if payment.group_id else Kind(payment.kind).name.lower().replace("_", " ")
+            request = Row(_CLIENT, kind, "blue", GATEWAY, event)
             return [request, *(Row(GATEWAY, "prepare", "blue", bank) for bank in event.peers)]
         case Step.HELD:
             return [Row(node, "prepared", "amber", event=event)]

@@ -3,8 +3,8 @@
 import pytest
 
 from nodes.core.models import Outcome, Reason
+from nodes.presentation.diagram import make_diagram
 from nodes.presentation.explain import Evidence, Step, TimelineEvent
-from nodes.web.customers.wallet.diagram import make_diagram
 from tests.support.payment_traces import ABORTED, HELD, POSTED, bank, trace
 
 CRASHED, RESTARTED, PAUSED, RESUMED = Step.CRASHED, Step.RESTARTED, Step.PAUSED, Step.RESUMED
