@@ -7,7 +7,7 @@ the node that recorded them.
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import Enum, auto
@@ -174,7 +174,7 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
     deciding = find_deciding_leg(trace)
     is_unasked = _is_unasked(deciding, deciding.banks if trace.legs else evidence.banks)
     payment, asked = deciding.payment, [] if is_unasked else list_banks(trace)
-    sent = f"sent prepare to {' and '.join(asked)}" if asked else "no bank was contacted"
+    sent = f"sent prepare to {_join(asked)}" if asked else "no bank was contacted"
     text = f"started in epoch {trace.epoch}: {sent}"
     yield TimelineEvent(payment.created_at.ToMicroseconds(), GATEWAY, text, Step.BEGUN, asked)
     yield from _merge_legs(trace.legs) if trace.legs else [*_vote_events(trace), *_bank_events(evidence.banks)]
@@ -320,6 +320,11 @@ def describe_outcome(payment: payment_pb2.Payment) -> str:
     return f"{outcome} ({Reason(payment.reason).name.lower()})" if payment.reason else outcome
 
 
+def _join(names: Iterable[str]) -> str:
+    *others, last = list(names) or [""]
+    return f"{', '.join(others)} and {last}" if others else last
+
+
 def _banks_of(payment: payment_pb2.Payment) -> list[str]:
     """Return the banks that take part, if any: the payer's and, if it differs, the payee's."""
     if Kind(payment.kind) in GATEWAY_ONLY:
@@ -347,7 +352,7 @@ def conclude(evidence: Evidence) -> str:
     else:
         sentence = _conclude_group(trace) if trace.legs else _conclude_from_trace(evidence, trace)
     if banks := [node for node in evidence.errors if node != GATEWAY]:
-        sentence += f". The records of {' and '.join(banks)} could not be read"
+        sentence += f". The records of {_join(banks)} could not be read"
     return escape_unprintable(f"{sentence}.")
 
 
@@ -358,7 +363,7 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         sentence = f"It was {done}: {heuristic or 'all of its banks voted yes, and the gateway decided to commit'}"
         if waiting := _banks_in_state(evidence.banks, _PREPARED):
-            sentence += f"; {' and '.join(waiting)} will post it when the decision arrives"
+            sentence += f"; {_join(waiting)} will post it when the decision arrives"
         return sentence
     if payment.outcome == payment_pb2.OUTCOME_DECLINED:
         # Only a bank with its own ledger gives this reason itself.
@@ -372,7 +377,7 @@ def _conclude_from_trace(evidence: Evidence, trace: PaymentTrace) -> str:
         cause = explain_decline(payment.reason, payment.payer_account, payment.payee_account)
         return f"It was not {done}: {heuristic or next(unable, cause)}"
     if missing := _list_silent_banks(trace, evidence.banks):
-        return f"It is in flight: the gateway is waiting for the vote of {' and '.join(missing)}"
+        return f"It is in flight: the gateway is waiting for the vote of {_join(missing)}"
     return "It is in flight: all of its banks voted yes, and the gateway has not decided yet"
 
 
@@ -384,15 +389,13 @@ def _conclude_group(trace: PaymentTrace) -> str:
     )
     if payment.outcome == payment_pb2.OUTCOME_COMMITTED:
         cause = heuristic or "all of their banks voted yes, and the gateway decided to commit them together"
-        waiting = " and ".join(_banks_in_state(records, _PREPARED))
+        waiting = _join(_banks_in_state(records, _PREPARED))
         rest = waiting and f"; the decision has not reached {waiting} yet"
         return f"All {len(trace.legs)} legs were paid: {cause}{rest}"
     if payment.outcome == payment_pb2.OUTCOME_DECLINED:
         cause = explain_decline(payment.reason, payment.payer_account, payment.payee_account)
         return f"No leg was paid: {heuristic or f'leg {payment.leg_index + 1} was declined, because {cause}'}"
-    missing = " and ".join(
-        dict.fromkeys(bank for leg in trace.legs for bank in _list_silent_banks(leg, leg.banks))
-    )
+    missing = _join(dict.fromkeys(bank for leg in trace.legs for bank in _list_silent_banks(leg, leg.banks)))
     state = f"is waiting for the vote of {missing}" if missing else "has not decided yet"
     return f"The group is in flight: the gateway {state}"
 
@@ -411,7 +414,7 @@ def _conclude_without_trace(evidence: Evidence) -> str:
     else:
         gateway = f"the gateway reports: {evidence.in_doubt_status or 'no record'}"
     facts = [
-        f"{' and '.join(banks)} {verb}"
+        f"{_join(banks)} {verb}"
         for state, verb in ((_POSTED, "posted it"), (_PREPARED, "voted yes, but no decision has arrived yet"))
         if (banks := _banks_in_state(evidence.banks, state))
     ]
