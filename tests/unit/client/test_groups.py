@@ -99,6 +99,10 @@ async def test_a_refusal_proves_nothing_after_a_lost_response_and_its_id_is_the_
         ([BOB, replace(BOB, creditor_reference="x" * 36)], "legs[1].creditor_reference"),
         ([BOB, replace(BOB, metadata={"": ""})], "legs[1].metadata"),
         ([BOB, replace(BOB, payment_id="invoice-17")], "legs[1].idempotency_key"),
+        (
+            [BOB, PaymentOrder.create("alice@ICICI", "bob@HDFC", "1", "INR", idempotency_key=BOB.payment_id)],
+            "legs[1].idempotency_key",
+        ),
     ],
 )
 async def test_a_faulty_group_is_refused_whole_before_it_is_sent(call, legs, field):

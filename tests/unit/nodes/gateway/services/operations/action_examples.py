@@ -1,18 +1,17 @@
 """See `tests.support.gateway.action_examples`."""
 
-from unittest.mock import AsyncMock
-
 from interbank.v1 import bank_pb2
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_PAYMENT
+from nodes.wire.codec import key_to_proto
 from tests.support.gateway.action_examples import Example
 
 
 async def hold_in_doubt(_, monkeypatch):
-    hold = bank_pb2.BankTransaction(
-        debit_account="bob", credit_account="@ICICI/INR", amount_minor=5, currency="INR"
-    )
-    hold.kind = TRANSACTION_KIND_PAYMENT
-    monkeypatch.setattr("nodes.gateway.services.operations.actions.find_prepared", AsyncMock(return_value=hold))
+    async def find_prepared(_engine, _bank, key):
+        terms = {"debit_account": "bob", "credit_account": "@ICICI/INR", "amount_minor": 5, "currency": "INR"}
+        return bank_pb2.BankTransaction(key=key_to_proto(key), kind=TRANSACTION_KIND_PAYMENT, **terms)
+
+    monkeypatch.setattr("nodes.gateway.services.operations.in_doubt.find_prepared", find_prepared)
     return {}
 
 

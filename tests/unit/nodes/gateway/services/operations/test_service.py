@@ -113,10 +113,10 @@ async def test_the_other_participants_record_of_this_attempt_counts(service, gat
     gateway.banks[other].transactions = [record(other, *each) for each in records]
     gateway.engine.resolve = AsyncMock()
     await resolve(service, bank)
-    _, decision, states = gateway.engine.resolve.call_args.args
-    assert states == {bank: PREPARED, other: state}
+    [[ruling]] = gateway.engine.resolve.call_args.args
+    assert ruling.banks == {bank: PREPARED, other: state}
     payee = "bob" if bank == "SBI" or state in (PREPARED, COMMITTED) else UNKNOWN_USER
-    assert decision.transaction == replace(PAYMENT, payee=payee, memo=LOST_MEMO)
+    assert ruling.decision.transaction == replace(PAYMENT, payee=payee, memo=LOST_MEMO)
 
 
 async def test_a_heuristic_decision_is_recorded_once(service, gateway):

@@ -440,6 +440,7 @@ def test_every_method_with_a_key_is_tested_below_or_derives_a_transaction_id_fro
     fields = {name: {*method.input_type.fields_by_name} for name, method in METHODS.items()}
     keyed = {name for name in fields if "idempotency_key" in fields[name]}
     keyed.remove("OffboardUsers")  # It derives the key of an `OffboardUser` for each member.
+    keyed -= {"PayGroup", "GetPaymentGroup"}  # The key determines the transaction IDs of the legs.
     keyed.remove("RecallPayment")  # It is a bank's call, whose key is stored in the recall.
     assert {name for name in keyed if not fields[name] & {"payment_id", "request_id"}} == {*dict(KEYED)}
 
