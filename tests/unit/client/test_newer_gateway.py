@@ -21,6 +21,7 @@ TERMS = "alice@ICICI", "bob@HDFC", "1", "INR"
 ORDERS = {
     "Pay": lambda client: client.pay(*TERMS),
     "PayMany": lambda client: client.pay_many([PaymentOrder.create(*TERMS) for _ in range(2)]),
+    "PayGroup": lambda client: client.pay_group([PaymentOrder.create(*TERMS) for _ in range(2)]),
     "Refund": lambda client: client.refund("key"),
     "Authorize": lambda client: client.authorize(*TERMS),
     "Capture": lambda client: client.capture("key"),
@@ -32,6 +33,7 @@ CALLS = ORDERS | {
     "Login": lambda client: client.login("alice", "password"),
     "ListSessions": lambda client: client.sessions(),
     "GetPayment": lambda client: client.payment("key"),
+    "GetPaymentGroup": lambda client: client.get_payment_group("key"),
     "ListPayments": lambda client: client.history(),
     "LookUpPayee": lambda client: client.look_up_payee("bob@HDFC"),
     "GetBalance": lambda client: client.balances(),
