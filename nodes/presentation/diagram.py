@@ -4,7 +4,7 @@ Rows are in chronological order but not to scale, because a vote takes a millise
 second. Labels never quote a log, so all of them are safe to show to a customer.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 from operator import attrgetter
@@ -32,6 +32,7 @@ _ENDED_BY = {
     Step.NETWORK_FAULT: {Step.NETWORK_HEALED},
 }
 """Maps each step that begins an outage to the steps that end it."""
+_PHASES = {Step.BEGUN: "Phase one: the banks vote", Step.DECIDED: "Phase two: the decision"}
 _ACTIVE_UNTIL = {Step.BEGUN: {Step.DECIDED}, Step.HELD: {Step.POSTED, Step.ABORTED}}
 
 
@@ -57,18 +58,32 @@ class Diagram:
     """The periods drawn on lifelines, each as (kind, lifeline, first row, last row). The kind is ``begun``,
     ``held`` or ``outage``. If the period has not ended, the last row is the number of rows."""
     origin_us: int
+    phases: Mapping[int, str]
+    """Maps the index of each row at which a phase of the protocol begins to the name of that phase."""
 
 
 def make_diagram(evidence: Evidence) -> Diagram:
     """Return the diagram for a payment. ``evidence`` must contain a record from the gateway or from a bank."""
     records = sorted((it for it in record_events(evidence) if it.step is not Step.OTHER), key=attrgetter("at_us"))
+    records = sorted([*records, *_infer_holds(records)], key=attrgetter("at_us"))
     payment = find_deciding_leg(evidence.trace).payment if evidence.trace else Payment()
     parties = list_banks(evidence.trace) if evidence.trace else []
     lifelines = list(dict.fromkeys([_CLIENT, GATEWAY, *parties, *(each.node for each in records)]))
     events = sorted([*records, *_faults(evidence, records, lifelines)], key=attrgetter("at_us"))
     rows = [row for event in events for row in _rows(event, payment, records, lifelines)]
     origin = next((each for each in records if each.step is Step.BEGUN), records[0])
-    return Diagram(lifelines, rows, list(_bars(rows)), origin.at_us)
+    has_phases = any(each.step is Step.BEGUN and each.peers for each in records)
+    steps = ((index, row.event.step) for index, row in enumerate(rows) if row.event and has_phases)
+    phases = {index: _PHASES[step] for index, step in steps if step in _PHASES}
+    return Diagram(lifelines, rows, list(_bars(rows)), origin.at_us, phases)
+
+
+def _infer_holds(records: Sequence[TimelineEvent]) -> Iterator[TimelineEvent]:
+    """Yield the hold of each bank that voted yes and then aborted, because its record of the abort omits it."""
+    for vote in (each for each in records if each.step is Step.VOTE_RECEIVED):
+        [bank] = vote.peers
+        if {each.step for each in records if each.node == bank} == {Step.ABORTED}:
+            yield TimelineEvent(vote.at_us - 1, bank, "", Step.HELD)
 
 
 def draw_text(diagram: Diagram) -> list[str]:
@@ -77,6 +92,8 @@ def draw_text(diagram: Diagram) -> list[str]:
     x = {name: index * lane + lane // 2 for index, name in enumerate(diagram.lifelines)}
     lines = ["".join(name.center(lane) for name in diagram.lifelines).rstrip()]
     for index, row in enumerate(diagram.rows):
+        if phase := diagram.phases.get(index):
+            lines.append(f"{' ' * (lane // 2)}{phase}")
         down = {name for kind, name, first, last in diagram.bars if kind == "outage" and first < index < last}
         cells = [" "] * (lane * len(x))
         for name, at in x.items():
@@ -171,7 +188,8 @@ def _rows(  # noqa: PLR0911 - one case for each step
             return [Row(GATEWAY, "commit", "green", node), Row(node, "posted", "green", event=event)]
         case Step.ABORTED:
             is_retried = any(each.step is Step.BEGUN and each.at_us > event.at_us for each in records)
-            label = "old attempt ended" if is_retried else "aborted"
+            has_held = any(each.step is Step.HELD and each.node == event.node for each in records)
+            label = "old attempt ended" if is_retried else "hold released" if has_held else "aborted"
             return [Row(GATEWAY, "abort", "gray", node), Row(node, label, "gray", event=event)]
     label = f"{event.node if event.node != node else ''} {event.step.name.lower().replace('_', ' ')}".strip()
     return [Row(node, label, "fault" if event.step in _ENDED_BY else "violet", event=event)]

@@ -27,7 +27,8 @@ async def read_list_form(form: FormData) -> ListForm:
     choices = Choices(
         str(form.get("encoding", "")),
         [str(title) for title in form.getlist("ignore")],
-        "choose its encoding in the field Encoding, or upload the workbook itself",
+        'choose its encoding in the field Encoding, which for Excel is usually "Western European (Windows)", or'
+        " upload the workbook itself",
         "rename or remove it, or tick it to be ignored if it does not affect what a row means",
     )
     return ListForm(await upload.read() if isinstance(upload, UploadFile) else b"", choices)

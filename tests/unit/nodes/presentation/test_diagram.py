@@ -59,6 +59,18 @@ def test_only_the_outages_during_a_payment_are_drawn(state, faults, labels, outa
 def test_each_bank_is_drawn_with_its_own_vote_as_far_as_it_is_known(reason, records, votes, decision):
     traced = trace(outcome := Outcome.DECLINED if reason else Outcome.COMMITTED, reason)
     traced.payer_voted_at_us, traced.payee_voted_at_us = 11_100_000, 11_200_000
-    *_, first, second, decided, answer = make_diagram(Evidence(trace=traced, banks=records)).rows
+    rows = make_diagram(Evidence(trace=traced, banks=records)).rows
+    *_, first, second, decided, answer = (row for row in rows if row.label != "prepared")
     assert ([first.node, second.node], [first.label, second.label]) == (["ICICI", "HDFC"], votes)
     assert (decided.label, answer.label) == (decision, outcome.name.lower())
+
+
+def test_a_bank_that_voted_yes_on_a_declined_payment_waits_with_its_hold_until_phase_two():
+    traced = trace(Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)
+    traced.payer_voted_at_us, traced.payee_voted_at_us = 11_200_000, 11_100_000
+    records = [bank("ICICI", ABORTED, Reason.INSUFFICIENT_FUNDS), bank("HDFC", ABORTED, at_us=13_000_000)]
+    diagram = make_diagram(Evidence(trace=traced, banks=records))
+    [(holder, first, last)] = [rest for kind, *rest in diagram.bars if kind == "held"]
+    phase_one, phase_two = diagram.phases
+    assert holder == "HDFC"
+    assert phase_one < first < phase_two < last == len(diagram.rows) - 1
