@@ -185,7 +185,9 @@ def record_events(evidence: Evidence) -> Iterator[TimelineEvent]:
 
 def find_deciding_leg(trace: PaymentTrace) -> PaymentTrace:
     """Return the leg whose reason explains the outcome of a group. A single payment explains its own."""
-    return next((leg for leg in trace.legs if leg.payment.reason != Reason.OTHER_LEG_DECLINED), trace)
+    return next(
+        (leg for leg in trace.legs if leg.payment.reason != payment_pb2.DECLINE_REASON_OTHER_LEG_DECLINED), trace
+    )
 
 
 def list_banks(trace: PaymentTrace) -> list[str]:
