@@ -876,7 +876,7 @@ MUTANTS = [
     Mutant("admits a group by its first leg", Coordinator, "_check_group", "for request in new:", "for request in new[:1]:"),
     Mutant("takes a retry with more legs for the same group", Coordinator, "_check_group", "if new and not all(", "if False and not all("),
     Mutant("compares only the first leg of a retry", Coordinator, "_check_group", "in known:\n", "in known[:1]:\n"),
-    Mutant("lets a group take the key of a payment", Coordinator, "_check_group", "if not known and (", "if False and ("),
+    Mutant("lets a group take the key of a payment", Coordinator, "_check_group", "if not known and", "if False and"),
     Mutant("lets a payment take the key of a group", Coordinator, "begin", "elif key[1] in self.totals.group_payers and", "elif False and"),
     Mutant("forgets at a start who has sent groups", Totals, "replay", "if is_leg_id(decision.transaction.payment_id):", "if False:"),
     Mutant("pays a leg by itself", Coordinator, "begin", "if is_leg_id(transaction.payment_id):", "if False:"),

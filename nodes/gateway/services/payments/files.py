@@ -301,7 +301,10 @@ async def _has_other_choice(state: GatewayState, file: RegisteredFile) -> bool:
     """Return whether the payments show that a registration with the other choice was lost in a recovery."""
     # A group is never split, and the ID of its first leg does not depend on their number.
     keys = _payment_keys(replace(file, legs=0 if file.legs else LEGS_MIN), file.legs or 1)
-    return any(key in state.coordinator.in_flight for key in keys) or bool(await state.store.load_decisions(keys))
+    # An operator may still commit a payment that the recovery has left in doubt.
+    if any(key in state.coordinator.in_flight or key in state.coordinator.contradicted for key in keys):
+        return True
+    return bool(await state.store.load_decisions(keys))
 
 
 def _join_ranges(positions: list[int]) -> str:

@@ -152,7 +152,10 @@ async def find_payment(state: GatewayState, selector: Selector, user: str) -> _R
     own_key = selector.payment_id, user
     if selector.matches(own_key) and own_key in state.coordinator.contradicted:
         raise rejection_error(RecordConflict(state.coordinator.contradicted[own_key]))
-    if selector.matches(own_key) and await find_legs(state, first_leg_key(own_key)):
+    first_leg = first_leg_key(own_key)
+    if selector.matches(own_key) and (
+        first_leg in state.coordinator.contradicted or await find_legs(state, first_leg)
+    ):
         # NOT_FOUND would tell the caller that it is safe to pay again.
         raise invalid_fields((selector.field, "this is the key of a payment group, so look up that group instead"))
     raise _missing(state, selector, user)

@@ -252,3 +252,10 @@ def test_an_operator_can_commit_only_a_whole_group(rulings):
     gateway.end_batch()
     assert (gateway.reasons(), len(gateway.messages)) == ([NONE] * 3, len(VOTES))
     assert gateway.pay() == [IdempotencyConflict("kind")]
+
+
+def test_the_key_of_a_group_in_doubt_cannot_name_a_single_payment():
+    gateway = Gateway()
+    gateway.coordinator.restore_unresolved(Contradiction(*leg.key, 4, "", "") for leg in LEGS)
+    assert gateway.pay() == [IdempotencyConflict("kind")]
+    assert not gateway.prepares

@@ -7,13 +7,15 @@ import pytest
 
 from interbank import FailedPrecondition, InvalidFile, OutcomeUnknown, Unavailable, UnderfundedFile, file_funds
 from interbank.file_payer import FileOptions, FilePayer
-from interbank.file_registration import file_payment_id
+from interbank.file_registration import FileIds, file_payment_id
 from interbank.groups import GroupResult
 from interbank.models import PaymentResult
 from interbank.v1 import access_pb2, file_pb2, payment_pb2
+from nodes.core.models import Contradiction
 from nodes.gateway.services.payments import file_leases, files
+from nodes.gateway.services.payments.file_rows import row_key
 from nodes.rpc.context import set_caller
-from nodes.rpc.errors import RpcError
+from nodes.rpc.errors import InvalidArgument, RpcError
 from tests.support.gateway.calling import payment, refusal
 from tests.support.gateway.engine import settle
 from tests.support.gateway.enrolling import CONTEXT
@@ -160,6 +162,26 @@ async def test_a_name_is_refused_with_the_other_choice(services, monkeypatch, is
         await submit(services, all_or_nothing=not is_group_first, force=True)
     assert [field for field, _ in refused.value.violations] == ["all_or_nothing"]
     assert total_paid(services) == 60
+
+
+def leave_in_doubt(services, ids, positions):
+    lost = (Contradiction(*row_key(ids, position), 0, "", "") for position in positions)
+    services.gateway.engine.coordinator.restore_unresolved(lost)
+
+
+@pytest.mark.parametrize(("legs", "positions"), [(3, range(3)), (0, [1])], ids=["the group", "one row"])
+async def test_a_name_is_refused_while_its_other_choice_is_in_doubt(services, legs, positions):
+    leave_in_doubt(services, FileIds("alice", "wages", legs), positions)
+    with pytest.raises(FailedPrecondition) as refused:
+        await submit(services, all_or_nothing=not legs)
+    assert [field for field, _ in refused.value.violations] == ["all_or_nothing"]
+    assert total_paid(services) == 0
+
+
+async def test_the_key_of_a_group_in_doubt_is_not_reported_as_unused(services):
+    leave_in_doubt(services, ids := FileIds("alice", "wages", 3), range(3))
+    with pytest.raises(InvalidArgument):
+        await services.call("alice", "GetPayment", payment_id=ids.group_key)
 
 
 async def test_of_two_runs_with_different_choices_only_one_pays(services):
