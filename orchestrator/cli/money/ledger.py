@@ -14,7 +14,7 @@ from uuid import UUID
 import click
 lazy from google.protobuf.json_format import MessageToDict
 
-from interbank.group_ids import parse_group_id
+from interbank.group_ids import format_group_id, is_leg_id, parse_group_id
 from interbank.money import format_money
 from interbank.names import fold_node, fold_user, format_transaction_id, id_from_name, split_transaction_id
 from nodes.common.errors import CommandError
@@ -437,7 +437,8 @@ def indoubt_resolve(
     """Decide manually the outcome of a payment whose decision was lost with the gateway's database.
 
     BANK is a bank at which the payment is in doubt, and ID is the payment's transaction ID or payment ID. `cluster
-    indoubt ls` shows the bank and the transaction ID.
+    indoubt ls` shows the bank and the transaction ID. If the payment is a leg of a payment group, the decision
+    applies to all legs.
 
     This manual decision, known as a heuristic decision, is final for the payer and for every bank involved. The
     payer may already have been told a different outcome, so ask the payer first. The gateway records who made the
@@ -458,6 +459,9 @@ def indoubt_resolve(
     transaction_id, (uuid, payer) = format_transaction_id(*key), key
     message = f"{bank}: the payment {transaction_id} of {payer} is resolved as {outcome}"
     ids = {"transaction_id": transaction_id, "payment_id": str(UUID(bytes=uuid))}
+    if is_leg_id(uuid):
+        ids["group_id"] = format_group_id(*key)
+        message += f", and so are all other legs of the group {ids['group_id']}"
     print_result(output, message, bank=bank, **ids, payer=payer, outcome=outcome)
 
 

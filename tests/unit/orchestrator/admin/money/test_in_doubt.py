@@ -8,6 +8,7 @@ from uuid import UUID
 import pytest
 
 from interbank import OutcomeUnknown, PermissionDenied, Unavailable
+from interbank.group_ids import format_group_id, list_leg_ids
 from interbank.names import Identity, PeerKind, format_transaction_id
 from interbank.v1 import bank_pb2
 from orchestrator.admin.client import NO_RESPONSE, AdminClient
@@ -107,3 +108,15 @@ def test_a_resolution_needs_an_outcome_and_exactly_one_payment(cluster_that, run
     assert [resolve(str(ID), outcome), resolve(of_bob), resolve(of_bob, outcome)] == [1, 2, 0]
     [request] = sent
     assert (request.bank, request.transaction.payer, request.commit) == ("SBI", "bob", outcome == "--commit")
+
+
+@pytest.mark.slow
+def test_the_resolution_of_a_leg_names_its_group(cluster_that, run, monkeypatch):
+    held, (_, leg_id) = holds("alice"), list_leg_ids(ID.bytes, 2)
+    held.holds[0].key.payment_id = leg_id
+    cluster_that(lambda _: held)
+    nodes = FakeAdmin(ListInDoubt=lambda _: held, ResolveInDoubt=lambda _: None, SendInquiry=lambda _: None)
+    monkeypatch.setattr(AdminClient, "call", nodes.call)
+    leg = format_transaction_id(leg_id, "alice")
+    done = run("indoubt", "resolve", "SBI", leg, "--commit", "--reason", "lost", "-o", "json")
+    assert json.loads(done.stdout)["group_id"] == format_group_id(leg_id, "alice")
