@@ -143,6 +143,8 @@ class FileService(file_pb2_grpc.FileServiceServicer):
                 obstacle = f"the file {rival!r} is being paid, and has a row with the same payee and amount"
             elif is_in_flight:
                 obstacle = "a payment with the payee and the amount of a row is waiting for a bank"
+            elif await check.has_others_in_doubt():
+                obstacle = "a row may repeat a payment of yours that the operator must resolve after a recovery"
         repeats = await check.find_repeats(newest, lease.checked)
         if repeats.earlier:
             raise self._refuse_repeats(repeats, request, original)

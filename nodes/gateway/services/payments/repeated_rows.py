@@ -99,6 +99,20 @@ class RowCheck:
         positions = [position for position, own, _ in rows if not traits.isdisjoint(own)]
         return await has_unpaid(self._engine, self._ids, positions), newest
 
+    async def has_others_in_doubt(self) -> bool:
+        """Return whether an operator has yet to resolve a transaction of the user that is no row of this file.
+
+        The gateway has lost its payee and its amount, so any row may repeat it.
+        """
+
+        async def read(state: GatewayState) -> bool:
+            attempts = state.coordinator.unresolved - state.coordinator.resolved.keys()
+            return any(
+                it.initiator == self._user and not it.payment_id.startswith(self._own_prefix) for it in attempts
+            )
+
+        return await self._engine.query(read)
+
     async def find_repeats(self, newest: int, checked: int) -> Repeats:
         """Examine the decisions from ``newest`` back to those that are ``checked``, for as long as one call may.
 

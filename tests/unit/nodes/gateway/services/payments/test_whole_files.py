@@ -178,6 +178,18 @@ async def test_a_name_is_refused_while_its_other_choice_is_in_doubt(services, le
     assert total_paid(services) == 0
 
 
+@pytest.mark.parametrize("legs", [0, 3])
+async def test_a_renamed_file_waits_until_the_users_payments_in_doubt_are_resolved(services, legs):
+    leave_in_doubt(services, FileIds("bob", "wages", legs), range(3))
+    leave_in_doubt(services, FileIds("alice", "wages", legs), range(3))
+    with pytest.raises(FailedPrecondition):  # `submit` raises it for every refusal
+        await submit(services, name="renamed")
+    assert total_paid(services) == 0
+    coordinator = services.gateway.engine.coordinator
+    coordinator.resolved |= {attempt: False for attempt in coordinator.unresolved if attempt.initiator == "alice"}
+    assert (await submit(services, name="renamed")).committed == 3
+
+
 async def test_the_key_of_a_group_in_doubt_is_not_reported_as_unused(services):
     leave_in_doubt(services, ids := FileIds("alice", "wages", 3), range(3))
     with pytest.raises(InvalidArgument):
