@@ -31,6 +31,7 @@ UNTIMED_PAGES = {
 }
 UNTIMED_ROUTES = {
     "other sections or benchmarks time them": "GET /v1/events/stream|.* /v1/(webhook_endpoints|payment_files).*",
+    "make bench-groups times a group": ".* /v1/payment_groups.*",
     "they concern one credential": ".* /v1/(sessions|api_keys).*",
     "they need records that the history lacks": ".* /v1/mandates/.*|POST /v1/payment_requests/{id}/(capture|void)",
 }

@@ -86,6 +86,7 @@ def test_only_errors_that_end_a_payment_finally_are_rejections():
         client.FailedPrecondition,
         client.InvalidFile,
         client.DuplicateFile,
+        client.UnderfundedFile,
         IdempotencyConflict,
         InvalidArgument,
         PermissionDenied,
@@ -135,7 +136,7 @@ def test_every_error_of_the_library_can_be_pickled():
     """An error that cannot be unpickled leaves a pool of processes waiting forever."""
     named = [*(getattr(client, name) for name in client.__all__), *vars(client.errors).values()]
     kinds = {kind for kind in named if isinstance(kind, type) and issubclass(kind, Exception)}
-    about_files = {client.InvalidFile, client.DuplicateFile}
+    about_files = {client.InvalidFile, client.DuplicateFile, client.UnderfundedFile}
     for error in [
         InvalidArgument("message", [("memo", "long")]),
         *(kind([(2, "AM12", "message")], "salaries", "csv") for kind in about_files),
