@@ -840,7 +840,8 @@ def test_a_second_export_of_the_same_payments_is_refused_unless_forced(cluster, 
     assert post_file(alice, export("third"), query="?force=true").json()["ignored"] == ["Cdtr"]
     assert balance(bob, "HDFC") == before + 30
     declined = csv_file("alice@SBI", [("bob@HDFC", "900001")])
-    assert [problem(post_file(alice, declined, key))[1] for key in ("try", "retry")] == ["payments_declined"] * 2
+    for key in "try", "retry":
+        assert problem(post_file(alice, declined, key, "?allow_partial=true"))[1] == "payments_declined"
 
 
 @pytest.mark.ci
@@ -901,7 +902,8 @@ def test_a_file_with_a_mistake_on_its_last_line_or_no_place_for_its_report_pays_
 @pytest.mark.slow
 def test_a_file_with_a_decline_is_no_success_and_never_advises_a_new_key(cluster, alice):
     content = csv_file("alice@SBI", [("bob@HDFC", "0.43"), ("bob@HDFC", "900000")])
-    response = post_file(alice, content, "part")
+    assert problem(post_file(alice, content, "part"))[:3] == (422, "underfunded_file", "no")
+    response = post_file(alice, content, "part", "?allow_partial=true")
     assert problem(response) == (409, "payments_declined", "no")
     assert [each["reason"] for each in response.json()["file"]["outcomes"]] == [None, "insufficient_funds"]
     assert [each["line"] for each in response.json()["file"]["outcomes"]] == [2, 3]
