@@ -1011,7 +1011,8 @@ def test_a_file_stops_at_an_outage_and_continues_after_it(cluster, alice):
     (cluster.folder / "outage.csv").write_bytes(content)
     cluster.run("chaos", "kill", "SBI")
     assert alice.get("/v1/balances").json()["unavailable_banks"] == ["SBI"]
-    results, messages = pay_files(cluster, "outage.csv id outage", expect=7)
+    assert "alice@SBI" in pay_files(cluster, "outage.csv id outage", expect=1)[0][0]["error"]
+    results, messages = pay_files(cluster, "outage.csv id outage --allow-partial", expect=7)
     assert (counts(results[0]), "Run the same command again" in messages) == ((0, 0, 0, 1100), True)
     report = (cluster.folder / "outage.report.csv").read_text()
     assert (report.count(",PDNG,"), "stopped before" in report.splitlines()[-1]) == (1100, True)
