@@ -18,12 +18,15 @@ from nodes.common.tasks import cancel_all
 from nodes.http_server.problems import Problem
 from nodes.rpc import bulk
 from nodes.rpc.calls import StreamRequest, UnaryRequest, bind_method
+from nodes.rpc.channels import is_unreachable
 
 Metadata = tuple[tuple[str, str], ...]
 
 _CALLS_PER_CHANNEL = 64
 """The gateway limits the concurrent streams on a connection. Without this lower limit, gRPC would queue a payment
 behind long-running event streams."""
+_UNUSED_S = 0.15
+"""A channel that cannot connect is closed after this time without a call. Until then, its calls fail at once."""
 
 
 class PasskeyPrompt(Problem):
@@ -74,6 +77,7 @@ class PooledChannel:
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self.channel = channel
         self.calls = 0
+        self.drop_later: asyncio.TimerHandle | None = None
 
     def start(self, request: object, metadata: Metadata, timeout_s: float | None) -> Any:
         """Start the RPC that takes ``request``, and return gRPC's call object."""
@@ -92,6 +96,7 @@ class Gateway:
         self._get_tls = get_tls
         self._dialed_with: object = None
         self._pool: list[PooledChannel] = []
+        self._closing: set[asyncio.Task[None]] = set()
 
     async def call[Response](
         self, request: UnaryRequest[Response], timeout_s: float | None = None, *, metadata: Metadata = ()
@@ -152,11 +157,22 @@ class Gateway:
         if pooled is None:
             pooled = PooledChannel(dial(self._address, tls, Identity(tls.identity.cluster, PeerKind.GATEWAY)))
             self._pool.append(pooled)
+        if pooled.drop_later:
+            pooled.drop_later.cancel()
         pooled.calls += 1
         try:
             yield pooled
         finally:
             pooled.calls -= 1
+            if not pooled.calls and is_unreachable(pooled.channel):
+                pooled.drop_later = asyncio.get_running_loop().call_later(_UNUSED_S, self._drop, pooled)
+
+    def _drop(self, pooled: PooledChannel) -> None:
+        if pooled in self._pool and is_unreachable(pooled.channel):
+            self._pool.remove(pooled)
+            task = asyncio.create_task(pooled.channel.close())
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
 
     async def aclose(self) -> None:
         """Close the channels, which cancels their calls."""

@@ -34,6 +34,14 @@ def guard_channel(channel: grpc.aio.Channel, peer: Identity) -> grpc.aio.Channel
     return cast(grpc.aio.Channel, _GuardedChannel(channel, peer))
 
 
+def is_unreachable(channel: grpc.aio.Channel) -> bool:
+    """Return whether a channel has failed to connect. It then tries ten times a second until it is closed.
+
+    That would take the CPU time which the restarting peer needs, whereas a new channel connects at once.
+    """
+    return channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+
 class _GuardedChannel:
     # Not a client interceptor: with one, each failed call stays in a reference cycle with its channel, which keeps
     # reconnecting after it is closed until the garbage collector runs.
@@ -41,7 +49,7 @@ class _GuardedChannel:
     def __init__(self, channel: grpc.aio.Channel, peer: Identity) -> None:
         self._channel = channel
         self._peer = peer
-        self.close = channel.close
+        self.close, self.get_state = channel.close, channel.get_state
 
     def unary_unary(self, method: str, **options: Any) -> Callable[..., Awaitable[Message]]:
         options["response_deserializer"] = partial(
