@@ -1,7 +1,8 @@
 """The batcher of the asyncio client, which sends concurrent payments on one `PayMany` stream.
 
 A single payment is sent immediately. Payments requested while a message is being written form the next message,
-so batches grow with the load. Each caller gets its own result or error.
+so batches grow with the load. Each caller gets its own result or error. A new payment is refused if it would wait
+for more than half of its time (`interbank.backlog`).
 
 If the stream breaks, the outcome of the payments in flight is unknown. Queued payments are sent on the next
 stream, and fail only if the gateway cannot be reached.
@@ -14,6 +15,7 @@ from itertools import accumulate
 import grpc
 
 from interbank.async_connection import AsyncConnection, PaymentStream, is_task_cancelled
+from interbank.backlog import Overloaded, Throughput
 from interbank.connection import BATCH_MAX, REQUEST_BYTES_MAX, REQUEST_ID_KEY
 from interbank.errors import (
     STREAM_REJECTIONS,
@@ -78,17 +80,23 @@ class Batcher:
         self._has_queued = asyncio.Event()
         self._stream_task: asyncio.Task[None] | None = None
         self._expiry_timer: asyncio.TimerHandle | None = None
+        self._throughput = Throughput()
 
     def submit(
-        self, request: PaymentOrder, timeout_s: float, loop: asyncio.AbstractEventLoop
+        self, request: PaymentOrder, timeout_s: float, loop: asyncio.AbstractEventLoop, total_s: float = 0.0
     ) -> asyncio.Future[PaymentResult]:
         """Queue a payment unless it is already pending, and return a future for its result or its `ClientError`.
 
-        Raises `NotStarted` if a different payment with the same ID is pending.
+        The wait behind other payments may extend ``timeout_s`` up to ``total_s``. Raises `Overloaded`, or
+        `NotStarted` if a different payment with the same ID is pending.
         """
-        deadline = loop.time() + timeout_s  # may raise TypeError, so it precedes queuing
+        total_s = max(total_s, timeout_s)  # may raise TypeError, so it precedes queuing
+        needed_s = 2 * self._throughput.estimate_wait_s(len(self._pending))
+        deadline = loop.time() + min(total_s, timeout_s + needed_s)
         pending = self._pending.get(request.payment_id)
         if pending is None:
+            if needed_s > max(0.0, total_s):
+                raise Overloaded
             pending = self._enqueue(request)
         elif pending.request != request:
             # `IdempotencyConflict` would be final, but the other payment may never start.
@@ -99,6 +107,7 @@ class Batcher:
         pending.callers.append(caller)
         pending.deadline = max(pending.deadline, deadline)
         if self._expiry_timer is None:
+            self._throughput = Throughput()
             self._expiry_timer = loop.call_later(_EXPIRY_INTERVAL_S, self._expire_pending)
         return caller
 
@@ -132,6 +141,7 @@ class Batcher:
         self._expiry_timer = loop.call_later(_EXPIRY_INTERVAL_S, self._expire_pending) if self._pending else None
         self._connection.refresh_channel()
         now = loop.time()
+        self._throughput.sample(now)
         for pending in [pending for pending in self._pending.values() if pending.deadline <= now]:
             pending.resolve(DeadlineExceeded(f"the gateway did not respond in time at {self._connection.address}"))
             if not pending.is_sent:
@@ -225,6 +235,7 @@ class Batcher:
     async def _receive(self, stream: PaymentStream) -> None:
         while isinstance(response := await stream.read(), pb.PayManyResponse):
             self._is_session_untried = False
+            self._throughput.results += len(response.results)
             for result in response.results:
                 if (pending := self._pending.pop(result.payment_id, None)) is not None:
                     pending.resolve(answer := answer_from_proto(result, pending.request))

@@ -13,6 +13,10 @@ Calls that involve distant banks stay in flight for a long time, so several call
 load. With such banks, a small number of concurrent calls (*siblings*) causes a delay only if calls also arrive
 frequently.
 
+gRPC hands over one call at a time, so a saturated gateway sees only a few calls in flight, however many wait
+inside gRPC. If calls keep overlapping, one batch in each window of time therefore waits until no more arrive. This
+*probe* reveals the number of clients, and costs a few clients at most 2 % of their time.
+
 A follower and the HTTP API wait in the same way before they forward a batch, so the leader does not need to wait
 again.
 
@@ -34,6 +38,9 @@ _DELAY_MAX_S = 0.04
 _QUIET_S = 0.002
 """The wait ends when nothing has arrived for this long. The event loop's timers may fire up to 1 ms early."""
 _WINDOW_S = 0.125
+_OVERLAPS_MIN = 16
+"""If this many more calls than are known have overlapped in a row, others may be waiting inside gRPC."""
+_PROBE_INTERVAL_S = 0.8 * _WINDOW_S
 
 
 class CommitDelay:
@@ -59,12 +66,15 @@ class CommitDelay:
         """Unary Pay calls in flight."""
         self._start_times_s: deque[float] = deque(maxlen=_MANY_CALLS)
         self._peak = _SustainedPeak()
+        self._overlaps = 0
+        self._next_probe_s = 0.0
         self._expected_calls = 0
         """The number of calls that ends the current wait, or 0 if no number does."""
         self._wakeup: asyncio.Future[None] | None = None
 
     def call_started(self) -> None:
         """Count a unary Pay call whose payment has been queued."""
+        self._overlaps = self._overlaps + 1 if self._calls else 0
         self._calls += 1
         self._start_times_s.append(self._clock())
         self._peak.record(self._calls)
@@ -82,15 +92,19 @@ class CommitDelay:
         regulars = self._peak.value(started_s)
         banks = self._count_awaited_banks()
         siblings = max(regulars, self._calls, banks)
-        if siblings < _SIBLINGS_MIN:
+        is_probe = self._overlaps >= siblings + _OVERLAPS_MIN and started_s >= self._next_probe_s
+        if siblings < _SIBLINGS_MIN and not is_probe:
             return
         if banks < _SIBLINGS_MIN and self._is_load_light(siblings, started_s) and self._has_distant_banks():
             return
         cpu_started_s, queued = self._cpu_clock(), 0
-        self._expected_calls = regulars if banks < _SIBLINGS_MIN else 0
+        idle_max_s = _IDLE_PER_SIBLING_S * siblings
+        if is_probe:
+            idle_max_s, self._next_probe_s = max(idle_max_s, _QUIET_S), started_s + _PROBE_INTERVAL_S
+        self._expected_calls = regulars if banks < _SIBLINGS_MIN and not is_probe else 0
         while queued < len(self._queue) and not 0 < self._expected_calls <= self._calls:
             waited_s, busy_s = self._clock() - started_s, self._cpu_clock() - cpu_started_s
-            if waited_s >= _DELAY_MAX_S or waited_s - busy_s >= _IDLE_PER_SIBLING_S * siblings:
+            if waited_s >= _DELAY_MAX_S or waited_s - busy_s >= idle_max_s:
                 break
             queued = len(self._queue)
             await self._sleep()

@@ -14,6 +14,7 @@ from interbank import (
     PaymentOrder,
     Unauthenticated,
     async_connection,
+    backlog,
     batcher,
     new_payment_id,
 )
@@ -276,6 +277,39 @@ async def test_payments_that_an_overloaded_gateway_left_unanswered_were_not_star
     (await has_sent(gateway, 1)).disconnect(grpc.StatusCode.RESOURCE_EXHAUSTED)
     with pytest.raises(ResourceExhausted):
         await paying
+
+
+async def test_a_payment_that_cannot_be_sent_in_time_is_refused_at_once_but_a_pending_one_is_not(
+    client, gateway, monkeypatch
+):
+    monkeypatch.setattr(backlog.Throughput, "estimate_wait_s", lambda _, pending: 100.0 * pending)
+    first, lost = request(1), request(2)
+    paying = [begin(client, first), asyncio.ensure_future(client.pay_many([lost], timeout=250))]
+    stream = await has_sent(gateway, 1, 2)
+    with pytest.raises(ResourceExhausted) as refused:
+        await client.pay("alice@ICICI", "bob@HDFC", "3", "INR", timeout=399)
+    assert not refused.value.may_have_moved
+    paying.pop().cancel()
+    paying.append(begin(client, first))
+    await asyncio.sleep(0)
+    stream.answer()
+    assert [each.outcome for each in await asyncio.gather(*paying)] == ["committed"] * 2
+    paying = begin(client, request(4))
+    await has_sent(gateway, 1, 2, 4)
+    with pytest.raises(OutcomeUnknown):  # Its caller was cancelled before the answer.
+        await client.pay("alice@ICICI", "bob@HDFC", "0.02", "INR", idempotency_key=lost.payment_id)
+    paying.cancel()
+
+
+def test_the_wait_is_estimated_from_the_recent_results_and_only_for_a_backlog():
+    throughput = backlog.Throughput()
+    throughput.sample(0.0)
+    assert throughput.estimate_wait_s(100_000) == 0, "a first burst is admitted"
+    for second in range(1, 10):
+        throughput.results += 1000 if second < 5 else 2000
+        throughput.sample(second)
+    assert throughput.estimate_wait_s(10_000) == 5
+    assert throughput.estimate_wait_s(backlog.BACKLOG_MIN - 1) == 0
 
 
 async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_requested_again(client, gateway):

@@ -42,7 +42,9 @@ def gateway(monkeypatch):
     )
     monkeypatch.setattr(gateway_client, "dial", lambda *_: None)
     monkeypatch.setattr(
-        gateway_client, "guard_channel", lambda *_: stub.channels.append(AsyncMock()) or stub.channels[-1]
+        gateway_client,
+        "guard_channel",
+        lambda *_: stub.channels.append(AsyncMock(get_state=Mock())) or stub.channels[-1],
     )
     monkeypatch.setattr(gateway_client.registry_pb2_grpc, "RegistryServiceStub", lambda _: stub)
     monkeypatch.setattr(gateway_client, "_BACKOFF", wait_none())

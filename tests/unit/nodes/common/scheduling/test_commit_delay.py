@@ -135,3 +135,14 @@ async def test_while_payments_keep_arriving_only_a_busy_gateway_waits_long(engin
         await asyncio.sleep(0)
         assert engine.now_s - started_s < expected_s + 0.0015
     assert engine.now_s - started_s >= expected_s
+
+
+async def test_calls_that_keep_overlapping_wait_once_in_each_window_for_those_inside_grpc(engine):
+    engine.call(2)
+    delays = []
+    for _ in range(64):
+        engine.now_s += WINDOW_S / 20
+        engine.delay.call_ended()
+        engine.call(1)
+        delays.append(await engine.is_delayed())
+    assert (sum(delays[:10]), sum(delays)) == (0, 3)
