@@ -39,6 +39,7 @@ REASON_TEXTS = {
     "period_not_supported": "a bank does not support this billing period yet (contact the merchant)",
     "float_cannot_pay_merchant": "a cashier's float cannot pay a merchant (pay from your own account)",
     "other_leg_declined": "another payment of the same group was declined",
+    "cash_payout_stopped": "no cash can be paid out from this account at the moment (ask the office)",
 }
 """What a customer is told about each decline, in the order of ``DeclineReason``. The console translates it."""
 

@@ -35,6 +35,7 @@ _REASON_CODES = {
     "payee_cannot_receive": "AC03",
     "declined_by_bank": "MS03",
     "float_cannot_pay_merchant": "AG01",
+    "cash_payout_stopped": "AG01",
 }
 _ERROR_CODES: dict[type, str] = {PermissionDenied: "AG01", IdempotencyConflict: "AM05"}
 

@@ -224,9 +224,10 @@ def _with_prepared_fields(decision: Decision) -> Decision:
 
 
 def reason_for_bank(decision: Decision) -> Reason:
-    """Return the reason that a bank may learn. It is none if it may be another bank's, or concerns another leg."""
+    """Return the reason that a bank may learn: none that may be another bank's, or that concerns no bank."""
     is_own = decision.transaction.payer_bank == decision.transaction.payee_bank
-    return decision.reason if is_own and decision.reason is not Reason.OTHER_LEG_DECLINED else Reason.NONE
+    is_private = decision.reason in (Reason.OTHER_LEG_DECLINED, Reason.CASH_PAYOUT_STOPPED)
+    return decision.reason if is_own and not is_private else Reason.NONE
 
 
 def took_part(bank: str, decision: Decision) -> bool:

@@ -24,13 +24,16 @@ same reason, a transfer that is in flight when a window closes is checked again.
 A cashier's float may pay nothing at all to a stall. The cash in her drawer is computed from her balance, so a
 purchase would look like cash that she has taken. This rule also declines a capture, but never a refund.
 
+Money that is paid into a float leaves as cash, which cannot be taken back. An account whose top-up may have been
+recalled therefore pays nothing into a float, not even by a refund, unless an operator orders that.
+
 Source: Principles for Financial Market Infrastructures (2012), principle 4; Mojaloop's net debit cap.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
-from nodes.core.kinds import APPROVALS, NEW_DEBITS, SPENDING, TRANSFERS
-from nodes.core.models import Kind, Reason, Record, Transaction
+from nodes.core.kinds import APPROVALS, CUSTOMER_TRANSFERS, NEW_DEBITS, SPENDING, TRANSFERS
+from nodes.core.models import BY_OPERATOR, Kind, Reason, Record, Transaction
 from nodes.core.settlement import Windows
 from nodes.core.totals import Totals, api_key_spender
 
@@ -40,6 +43,7 @@ CAP_WARNING = 0.8
 _AUTHORIZATION, _NO_REASON = Kind.AUTHORIZATION, Reason.NONE
 _LIMITED_TRANSFERS = NEW_DEBITS & TRANSFERS
 _PURCHASES = SPENDING | APPROVALS
+_CASH_PAYOUTS = CUSTOMER_TRANSFERS | NEW_DEBITS
 
 
 class UserLimits(Record, frozen=True):
@@ -76,6 +80,11 @@ class Limiter:
         self.cashiers: set[str] = set()
         self.stalls: set[str] = set()
         """The merchants who are not cashiers."""
+        self.recalled: Mapping[str, Collection[str]] = {}
+        """By bank, the accounts whose top-ups may have been recalled. An empty string stands for all accounts.
+
+        It must be up to date for the bank of each request that `is_cash_payout`.
+        """
         self.api_keys: Mapping[str, Mapping[str, int]] = {}
         """The daily limit of each API key, by user and then by key ID.
 
@@ -122,18 +131,30 @@ class Limiter:
         is_capped = bank in self.caps and bank != transaction.payee_bank and transaction.kind in _LIMITED_TRANSFERS
         return not is_capped or self.net_debit_minor(bank) <= self.caps[bank]
 
+    def is_cash_payout(self, transaction: Transaction) -> bool:
+        """Return whether a customer pays into a cashier's float, and so receives cash."""
+        return (
+            transaction.payee in self.cashiers
+            and transaction.payer not in self.cashiers
+            and transaction.kind in _CASH_PAYOUTS
+            and transaction.initiator != BY_OPERATOR
+        )
+
+    def _check_floats(self, transaction: Transaction) -> Reason:
+        payer, bank = transaction.payer, transaction.payer_bank
+        if payer in self.cashiers and transaction.payee in self.stalls and transaction.kind in _PURCHASES:
+            return Reason.FLOAT_CANNOT_PAY_MERCHANT
+        recalled = self.recalled.get(bank, ()) if self.is_cash_payout(transaction) else ()
+        return Reason.CASH_PAYOUT_STOPPED if "" in recalled or f"{payer}@{bank}" in recalled else _NO_REASON
+
     def admit(self, transaction: Transaction, earlier_minor: int = 0) -> Reason:  # noqa: PLR0911 - one for each limit
         """Check a transaction against all limits, and return the reason to decline it, or `Reason.NONE`.
 
         A transaction that passes counts as in flight until `release` is called. For a leg of a payment group,
         ``earlier_minor`` is the total of the legs before it.
         """
-        if (
-            transaction.payer in self.cashiers
-            and transaction.payee in self.stalls
-            and transaction.kind in _PURCHASES
-        ):
-            return Reason.FLOAT_CANNOT_PAY_MERCHANT
+        if self.cashiers and (reason := self._check_floats(transaction)):
+            return reason
         if transaction.kind not in NEW_DEBITS:
             return _NO_REASON
         amount_minor, payer, bank = transaction.amount_minor, transaction.payer, transaction.payer_bank

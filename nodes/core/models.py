@@ -111,6 +111,7 @@ class Reason(IntEnum):
     """No longer given, but part of the wire contract and of recorded decisions."""
     FLOAT_CANNOT_PAY_MERCHANT = 42
     OTHER_LEG_DECLINED = 43
+    CASH_PAYOUT_STOPPED = 44
     """Never sent to a bank, which may not learn of the other legs, and whose release may not know this reason."""
 
 

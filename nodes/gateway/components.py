@@ -62,6 +62,7 @@ from nodes.gateway.services.payments.files import FileService
 from nodes.gateway.services.payments.groups import PaymentGroupService
 from nodes.gateway.services.payments.service import PaymentService
 from nodes.gateway.services.payments.submitter import Submitter
+from nodes.gateway.services.payout_evidence.stops import read_recalls
 from nodes.gateway.services.payouts.erasure import keep_payouts
 from nodes.gateway.services.payouts.service import PayoutService
 from nodes.gateway.services.payouts.witness import Witness
@@ -105,6 +106,7 @@ class Components:
         self.witness = Witness(engine, audit, needs_shipment=options.ships_offsite)
         self.mail = MailSender(engine, registry, options.mail, base_url) if options.mail else None
         access.opener.on_funded = self.balances.discard_total
+        engine.stop_cash_payouts(read_recalls)
 
         self.payments = PaymentService(access, engine, audit, submitter)
         self.feed = FeedService(access.authenticator, engine, audit, options.time_zone, registry, base_url)

@@ -169,7 +169,8 @@ The reason why a transaction was declined.
 - `api_key_limit_exceeded`: The amount exceeds what is left of the API key's daily limit.
 - `period_not_supported`: One of the banks must be upgraded before it can enforce the mandate's period.
 - `float_cannot_pay_merchant`: The payer is a cashier, whose float cannot pay a merchant.
-- `other_leg_declined`: The payment is a leg of a payment group, and another leg of that group was declined.""",
+- `other_leg_declined`: The payment is a leg of a payment group, and another leg of that group was declined.
+- `cash_payout_stopped`: The payee is a cashier, and the payer must ask the office before she can receive cash.""",
     "MandateStatus": """\
 The status of a mandate.
 

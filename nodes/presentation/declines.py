@@ -41,6 +41,7 @@ CAUSES: dict[int, str] = {
     Reason.PERIOD_NOT_SUPPORTED: "a bank must be upgraded before it can enforce the mandate's period",
     Reason.FLOAT_CANNOT_PAY_MERCHANT: "the payer was a cashier, whose float cannot pay a stall",
     Reason.OTHER_LEG_DECLINED: "another leg of its payment group was declined",
+    Reason.CASH_PAYOUT_STOPPED: "the office had stopped the cash payouts of {payer}",
 }
 
 

@@ -440,6 +440,7 @@ class Checkout(_message.Message):
     EXPIRES_AT_FIELD_NUMBER: _builtins.int
     RETURN_URL_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
+    IS_CASH_PAYOUT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """The ID that the merchant chose for the request, as a UUID."""
     status: Global___PaymentRequestStatus.ValueType
@@ -466,6 +467,8 @@ class Checkout(_message.Message):
     """
     url: _builtins.str
     """The request's link, in the form in which the gateway publishes it."""
+    is_cash_payout: _builtins.bool
+    """True if the merchant is a cashier, so that the payer receives the amount in cash."""
     @_builtins.property
     def mandate(self) -> Global___MandateTerms:
         """The terms of the mandate that the request asks for. It is not set if the request asks only for a payment."""
@@ -489,10 +492,11 @@ class Checkout(_message.Message):
         expires_at: _timestamp_pb2.Timestamp | None = ...,
         return_url: _builtins.str = ...,
         url: _builtins.str = ...,
+        is_cash_payout: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "mandate", b"mandate"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "description", b"description", "expires_at", b"expires_at", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "merchant_name", b"merchant_name", "payee_account", b"payee_account", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "currency", b"currency", "description", b"description", "expires_at", b"expires_at", "is_cash_payout", b"is_cash_payout", "is_manual_capture", b"is_manual_capture", "mandate", b"mandate", "merchant_name", b"merchant_name", "payee_account", b"payee_account", "request_id", b"request_id", "return_url", b"return_url", "status", b"status", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -219,6 +219,10 @@ class _DeclineReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Decline
     """The payment is a leg of a payment group, and another leg of that group was declined (see
     `PaymentGroup.failed_leg`).
     """
+    DECLINE_REASON_CASH_PAYOUT_STOPPED: _DeclineReason.ValueType  # 44
+    """The payee is a cashier, who would hand out cash, but the operator's office must first look at the payer's
+    account. The payer should ask the office.
+    """
 
 class DeclineReason(_DeclineReason, metaclass=_DeclineReasonEnumTypeWrapper):
     """The reason why a transaction was declined."""
@@ -322,6 +326,10 @@ she pays out only in exchange for cash.
 DECLINE_REASON_OTHER_LEG_DECLINED: DeclineReason.ValueType  # 43
 """The payment is a leg of a payment group, and another leg of that group was declined (see
 `PaymentGroup.failed_leg`).
+"""
+DECLINE_REASON_CASH_PAYOUT_STOPPED: DeclineReason.ValueType  # 44
+"""The payee is a cashier, who would hand out cash, but the operator's office must first look at the payer's
+account. The payer should ask the office.
 """
 Global___DeclineReason: _TypeAlias = DeclineReason  # noqa: Y015
 

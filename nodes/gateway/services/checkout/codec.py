@@ -147,6 +147,7 @@ def checkout_to_proto(
         request_id=request_id,
         status=status,
         merchant_name=merchant.name,
+        is_cash_payout=merchant.is_cashier,
         payee_account=f"{request.payee}@{request.payee_bank}",
         amount_minor=request.amount_minor,
         currency=request.currency,

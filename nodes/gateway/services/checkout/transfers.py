@@ -68,9 +68,11 @@ class Transfers:
 
     async def _read_checkout(self, payee: tuple[str, str], state: GatewayState) -> pb.Checkout:
         owner = await self._access.registry.load_enabled(payee[0], state)
+        merchant = owner.merchant if owner and owner.account_at(payee[1]) else None
         return pb.Checkout(
             status=pb.PAYMENT_REQUEST_STATUS_OPEN,
-            merchant_name=owner.merchant.name if owner and owner.merchant and owner.account_at(payee[1]) else "",
+            merchant_name=merchant.name if merchant else "",
+            is_cash_payout=bool(merchant and merchant.is_cashier),
             payee_account="@".join(payee),
             currency=self._access.currency,
         )

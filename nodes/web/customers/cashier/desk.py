@@ -1,6 +1,7 @@
 """The cash desk: the screen from which a cashier starts top-ups, with the cash that should be in her drawer.
 
-A top-up is an ordinary transfer from the cashier's float, which the approval page confirms (`approval`). The
+A top-up is an ordinary transfer from the cashier's float, which the approval page confirms (`approval`). A
+payout of cash is a sale to her float, for which the sale screen has other words (`merchant.sale`). The
 gateway calculates the drawer, so the office and each of the cashier's devices show the same figure.
 """
 

@@ -5,6 +5,7 @@ import pytest
 from nodes.core.models import Reason
 from tests.support.gateway.calling import approval, payment
 
+WHY = {"actor": "eve", "memo": "wrong stall"}
 CASHIER = {"name": "Desk", "is_cashier": True}
 
 
@@ -60,3 +61,38 @@ async def test_the_rule_follows_what_the_two_users_are_now(services, user, chang
     assert (await services.order("alice", "Pay", **payment())).reason == Reason.FLOAT_CANNOT_PAY_MERCHANT
     await services.gateway.change(user, **change)
     assert not (await services.order("alice", "Pay", **payment())).reason
+
+
+@pytest.mark.parametrize("recalled", ["bob@HDFC", ""], ids=["his top-up", "anybody's top-up"])
+async def test_an_open_recall_stops_every_new_way_into_a_float_but_no_replay(services, recalled):
+    async def read_recalled(bank, _):
+        return {"HDFC": accounts}[bank]
+
+    accounts = {"carol@HDFC"}
+    services.gateway.engine.stop_cash_payouts(read_recalled)
+    await services.gateway.change("bob", remove_merchant=True)
+    await make_cashier(services)
+    top_ups = [await services.order("alice", "Pay", **payment()) for _ in range(2)]
+    authorization = await services.order("bob", "Authorize", **payment("bob", "alice"))
+    assert not (await services.order("bob", "Pay", **(earlier := payment("bob", "alice")))).reason
+    link = await services.ask("alice", amount_minor=5)
+    accounts.add(recalled)
+    legs = [{"payee_account": "alice@HDFC", "amount_minor": 5}] * 2
+    group = {"idempotency_key": "cash", "payer_account": "bob@HDFC", "currency": "INR", "legs": legs}
+    declined = [
+        await services.order("bob", "Pay", **payment("bob", "alice")),
+        await services.order("bob", "Authorize", **payment("bob", "alice")),
+        await services.order("bob", "Approve", **approval(link, payer_account="bob@HDFC")),
+        await services.order("bob", "Refund", original_id=top_ups[0].transaction_id),
+        await services.order("alice", "Capture", original_id=authorization.transaction_id),
+        (await services.call("bob", "PayGroup", **group)).group,
+    ]
+    assert [result.reason for result in declined] == [Reason.CASH_PAYOUT_STOPPED] * 6
+    assert not (await services.order("bob", "Pay", **earlier)).reason
+    assert not (await services.order("alice", "Pay", **payment())).reason
+    assert not (await services.order("alice", "Void", original_id=authorization.transaction_id)).reason
+    assert not (
+        await services.order("dave", "ReversePayment", original_id=top_ups[1].transaction_id, **WHY)
+    ).reason
+    accounts.remove(recalled)
+    assert not (await services.order("bob", "Approve", **approval(link, payer_account="bob@HDFC"))).reason
