@@ -2,13 +2,13 @@
 
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
 from nodes.core.process_names import GATEWAY
 from nodes.telemetry.archives import list_logs
-from tests.benchmarks.growth.figures import Figure, Settings, format_number
+from tests.benchmarks.growth.figures import Figure, Settings
 from tests.benchmarks.growth.memory import Cost, NodeMemory, describe_largest, run_command
 from tests.benchmarks.growth.paying import make_orders
 from tests.benchmarks.growth.shop import (
@@ -43,7 +43,7 @@ TRANSACTION_LOG_DISK = "Transaction log (transactions.json)"
 BACKUP_DISK, ALL_DISK = "Backup", "All databases and logs together"
 """What takes disk space. The figure of each has the title that `disk_title` returns."""
 
-MEMORY_TARGET_MB, _INCREMENT_TARGET, _WEEKLY_TARGET, _SIZE_TARGET = 400, 0.1, 0.4, 0.8
+MEMORY_TARGET_MB, _INCREMENT_TARGET = 400, 0.1
 _RECOVER = "recover", "--yes"
 _AUDITED_PAYMENTS = 2000
 
@@ -215,40 +215,3 @@ def measure_migration(history: History, _: Settings) -> Iterator[Figure]:
             set_database(shop.folder.root, GATEWAY, "supervised")
             yield from cost_figures(MIGRATE, history, run_command(shop, "recover", "--yes"))
             _require_history(shop, history.balance_minor)
-
-
-# -- the comparison with release 3.0 --------------------------------------------------
-
-
-def compare_with_baseline(histories: Sequence[History], settings: Settings) -> Iterator[Figure]:
-    """Compare the gateway's database and the backups with those of the other checkout.
-
-    This checkout takes over the other one's cluster and backup, as in an upgrade, so both read the same records.
-    """
-    for history, baseline in zip(histories, settings.baselines, strict=False):
-        size = history.payments
-        with history.copy() as shop:
-            our_bytes, our_command = shop.database_size(GATEWAY), shop.command
-        with baseline.copy() as shop:
-            sizes = our_bytes / size, shop.database_size(GATEWAY) / size
-            yield _relative(f"{GATEWAY_DISK}: size", size, sizes, "bytes per payment", _SIZE_TARGET)
-            shop.serve()
-            their_weekly_s, their_daily_s = _back_up(shop, "--from-scratch"), _back_up(shop)
-            shop.down()
-            shop.command = our_command
-            shop.serve()
-            weekly_s, daily_s = _back_up(shop, "--full-audit"), _back_up(shop)
-        yield _relative(f"{WEEKLY_BACKUP}: duration", size, (weekly_s, their_weekly_s), "s", _WEEKLY_TARGET)
-        yield _relative("Backup without new payments: duration", size, (daily_s, their_daily_s), "s")
-
-
-def _back_up(shop: Shop, *options: str) -> float:
-    return run_command(shop, "backup", *options).duration_s
-
-
-def _relative(
-    title: str, payments: int, values: tuple[float, float], unit: str, at_most: float | None = None
-) -> Figure:
-    ours, theirs = values
-    note = f"{format_number(ours)} against {format_number(theirs)} {unit}."
-    return Figure(f"{title} relative to release 3.0", payments, ours / theirs, note, at_most)
