@@ -225,12 +225,13 @@ class _Attempt:
             await self._roll_gateway()
         elif order.to_us is None:
             await self._keep(GATEWAY)
-        async with await self._newest(GATEWAY).open_gateway() as gateway:
-            applied = await gateway.registry.newest_banks()
         if order.to_us is not None:
+            async with await self._newest(GATEWAY).open_gateway() as gateway:
+                latest = await gateway.registry.newest_banks()
             await self._go_back(order.to_us)
         async with await self._newest(GATEWAY).open_gateway() as gateway:
-            if applied and (settings := await gateway.registry.newest_banks()):
+            settings = await gateway.registry.newest_banks()
+            if settings and (applied := settings if order.to_us is None else latest):
                 order.check_settings(settings, applied)
                 await self._require_members(gateway, settings)
             if order.heads.admits_unauthenticated or result.losses:
@@ -510,6 +511,8 @@ class _Attempt:
         """Look up what a payout's account contains without it, which is less if it included dropped payments."""
         for bank in self._result.banks:
             payouts = [payout for payout in self._result.dropped.payouts if payout.payee.endswith(f"@{bank}")]
+            if not payouts:
+                continue
             async with await self._staged[bank].open_bank(bank) as ledger:
                 for page in pages(payouts):
                     for account in await ledger.load_accounts({payout.payee.partition("@")[0] for payout in page}):

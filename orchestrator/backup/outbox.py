@@ -53,6 +53,8 @@ async def forget_dropped(path: Path, gateway: Database) -> None:
         if item.state in (OutboxState.COMMITTED, OutboxState.DECLINED)
         for payment in item.payments
     }
+    if not decided:
+        return
     dropped: list[tuple[str, str]] = []
     async with await gateway.open_gateway() as store:
         for keys in pages(list(decided)):
