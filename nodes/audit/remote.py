@@ -3,16 +3,19 @@
 Payments continue while the records are read. Records are immutable, so a page that is read later still matches the
 snapshot, and records written after the snapshot are never requested. Only one request is in flight at a time, so a
 payment waits for at most one page. The pages are spooled to a temporary file, because the audit iterates over them
-several times.
+several times. Once they have been read, a thread leads the gateway through the check of its derived tables, so
+that the gateway and the caller work at the same time.
 
 A recovery has no gateway that could order a snapshot, so `download_ledger` has a bank take its own.
 """
 
 import asyncio
 import secrets
+import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from tempfile import TemporaryFile
 from typing import IO, Any, Protocol
 
@@ -27,7 +30,7 @@ from interbank.v1 import bank_pb2, operator_pb2
 from nodes.audit.record_types import Account, Entry
 from nodes.audit.service import StatePage
 from nodes.audit.unlisted import UnlistedAccount, find_unlisted
-from nodes.common.progress import Progress
+from nodes.common.progress import Progress, show_waiting
 from nodes.core.history.hash_chain import ChainHead, ChainPage, genesis_head
 from nodes.core.history.records import (
     CHAIN_PAGE,
@@ -99,7 +102,7 @@ def read_snapshot(
     Raises `interbank.ClientError` if the gateway fails in one of these ways, and `NotFound` if it has a bank that
     is not in ``banks``. A node whose whole history is read first verifies its file, which can raise `DamagedNode`.
     """
-    with TemporaryFile() as spool:
+    with TemporaryFile() as spool, ExitStack() as stack:
         # The sums keep growing, so they are read first. The snapshot then has every decision that they include.
         summaries = _spool(spool, () if after and GATEWAY in after else _fetch_summaries(gateway), SummaryPage)
         snapshot, nodes, absent = _read_states(gateway, banks, skipped)
@@ -117,7 +120,7 @@ def read_snapshot(
                 with _noting_absence(bank.bank, absent):
                     ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
         if not (after and GATEWAY in after):
-            records = replace(records, file_errors=_check_derived_tables(gateway))
+            records = replace(records, await_check=stack.enter_context(_checking_derived_tables(gateway)))
         records = replace(records, position=LogPosition(snapshot.timeline), side_tables=side_tables)
         yield replace(records, absent=dict(sorted(absent.items())), summaries=summaries), ledgers
 
@@ -226,16 +229,30 @@ def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
             progress.advance()
 
 
-def _check_derived_tables(gateway: NodeClient) -> list[str]:
-    """Have the gateway check its derived tables, and return the errors in the first page that has any."""
-    with Progress("checking the gateway's indexes") as progress:
+@contextmanager
+def _checking_derived_tables(gateway: NodeClient) -> Iterator[Callable[[], list[str]]]:
+    """Have the gateway check its derived tables. Yield a function that waits for the first page with errors."""
+    is_abandoned = threading.Event()
+
+    def check() -> list[str]:
         cursor = b""
-        while True:
+        while not is_abandoned.is_set():
             response = _fetch(gateway, pb.ReadSnapshotRequest(check_from=cursor))
             if response.check_errors or not response.next_check_from:
                 return list(map(escape_unprintable, response.check_errors))
             cursor = response.next_check_from
-            progress.advance()
+        raise CancelledError
+
+    def await_check() -> list[str]:
+        with show_waiting("checking the gateway's indexes"):
+            return checked.result()
+
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            checked = thread.submit(check)
+            yield await_check
+        finally:
+            is_abandoned.set()
 
 
 def _spool[Page](file: IO[bytes], pages: Iterable[bytes], kind: type[Page]) -> Callable[[], Iterator[Page]]:

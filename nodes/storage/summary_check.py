@@ -11,9 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import count, groupby
 from operator import itemgetter
-from typing import NamedTuple
 
-from msgspec import json
+from msgspec import Struct, json
 
 from nodes.core.history.records import GatewayRecords, SummaryPage
 from nodes.core.models import Decision, Outcome
@@ -26,7 +25,7 @@ WRONG_TOTALS = "its table totals does not match the decisions"
 _ACCOUNTS_NAMED = 3
 
 
-class _Sum(NamedTuple):
+class _Sum(Struct, array_like=True, gc=False):
     """An account's credits or debits on one day, and sequences that enclose theirs."""
 
     movements: int

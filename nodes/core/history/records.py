@@ -251,6 +251,11 @@ class GatewayRecords(Struct, frozen=True):
     """The stored sums of the decisions. There are no pages if only a part of the history was read."""
     absent: Mapping[str, str] = {}
     """Maps each bank whose ledger should have been read with these records, but was not, to the reason."""
+    await_check: Callable[[], Sequence[str]] = lambda: ()
+    """A function that returns the damage that a running gateway finds in its derived tables.
+
+    The gateway checks them while the caller works on the records, so call it last. It can raise a `ClientError`.
+    """
 
     @property
     def retired(self) -> set[str]:

@@ -124,9 +124,11 @@ class PostgresDatabase(Database):
         return list(current_users(rows))
 
     @contextmanager
-    def read_gateway(self, after: ChainHead | None = None) -> Iterator[GatewayRecords]:
+    def read_gateway(
+        self, after: ChainHead | None = None, *, is_index_new: bool = False
+    ) -> Iterator[GatewayRecords]:
         with self._connect() as connection:
-            yield block_on(gateway_records(connection, after))
+            yield block_on(gateway_records(connection, after, is_index_new=is_index_new))
 
     @contextmanager
     def read_bank(self, bank: str, after: ChainHead | None = None) -> Iterator[BankRecords]:

@@ -68,8 +68,11 @@ class SqliteDatabase(Database):
     def open_api(self) -> SqliteExecutor:
         return SqliteExecutor(self.path)
 
-    def read_gateway(self, after: ChainHead | None = None) -> AbstractContextManager[GatewayRecords]:
-        return reader.read(self.path, "gateway", partial(reader.gateway_records, after=after))
+    def read_gateway(
+        self, after: ChainHead | None = None, *, is_index_new: bool = False
+    ) -> AbstractContextManager[GatewayRecords]:
+        load = partial(reader.gateway_records, after=after, is_index_new=is_index_new)
+        return reader.read(self.path, "gateway", load)
 
     def read_bank(self, bank: str, after: ChainHead | None = None) -> AbstractContextManager[BankRecords]:
         return reader.read(self.path, "bank", partial(reader.bank_records, bank=bank, after=after))

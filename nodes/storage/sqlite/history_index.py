@@ -13,12 +13,13 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import cast
+from itertools import zip_longest
 
 import apsw
 from msgspec import DecodeError, json
 
 from nodes.core.models import Decision, Outcome
+from nodes.storage.columns import Row
 from nodes.storage.kind_conditions import IS_SHOWN
 from nodes.storage.sqlite.tables import DECISION, insert_rows
 
@@ -101,29 +102,47 @@ class HistoryIndex:
         """Like `sequences`, but the first ``limit`` above ``after``, oldest first."""
         return sorted(self._find(_STORED_AFTER, _first_above, user, after, limit))[:limit]
 
-    def check_listed(self, decisions: Sequence[Decision]) -> list[str]:
-        """Return an error if one of these consecutive decisions is missing from a history that should list it."""
-        expected = defaultdict[str, list[int]](list)
+    def read_progress(self) -> int:
+        """Return the sequence up to which the table is complete."""
+        return int(self._connection.execute("SELECT coalesce(max(sequence), 0) FROM history_progress").get)
+
+    def check_listed(self, decisions: Sequence[Decision], stored_until: int) -> tuple[list[str], int]:
+        """See `nodes.storage.interface.GatewayStore.check_history_of`."""
+        expected, items = defaultdict[str, list[int]](list), 0
         _add_by_user(expected, decisions)
+        after = max(decisions[0].sequence - 1, stored_until) if decisions else 0
         try:
             for user, sequences in expected.items():
-                if self.sequences_after(user, decisions[0].sequence - 1, len(sequences)) != sequences:
-                    return [f"the payment history index does not match the decisions of {user}"]
+                items += (stored := bisect_right(sequences, stored_until))
+                newer = sequences[stored:]
+                if not newer or newer == _first_above(self._buffer.get(user, ()), after, len(newer)):
+                    continue
+                if newer != self.sequences_after(user, after, len(newer)):
+                    return [f"the payment history index does not match the decisions of {user}"], 0
         except DecodeError:
-            return [_UNREADABLE]
-        return []
+            return [_UNREADABLE], 0
+        return [], items
 
-    def check_rows(self, after: tuple[str, int]) -> tuple[list[str], tuple[str, int] | None]:
-        """Look for strangers' decisions in the rows after a key. Also return the last key, or None at the end."""
-        values = *after, _ROWS_PER_CHECK
-        keys = self._connection.execute(f"SELECT user, first_sequence FROM ({_NEXT_ROWS})", values).fetchall()  # noqa: S608
+    def check_rows(
+        self, after: tuple[str, int], stored_until: int
+    ) -> tuple[list[str], int, tuple[str, int] | None]:
+        """See `nodes.storage.interface.GatewayStore.check_history_rows`."""
+        rows: list[Row] = self._connection.execute(_NEXT_ROWS, (*after, _ROWS_PER_CHECK + 1)).fetchall()
+        page, items = rows[:_ROWS_PER_CHECK], 0
         try:
-            user = self._connection.execute(_FIND_WRONG_USER, values).get
-        except apsw.SQLError:  # The row is not JSON.
-            return [_UNREADABLE], None
-        if user is not None:
-            return [f"the payment history index lists a wrong decision for {user}"], None
-        return [], cast("tuple[str, int]", max(keys)) if keys else None
+            for (user, _, text), following in zip_longest(page, rows[1:]):
+                if (sequences := _decode(text)) != sorted(set(sequences)):
+                    return [_UNREADABLE], 0, None
+                # A lookup skips the items that overlap the user's next row, and no item may count twice.
+                is_continued = following and following[0] == user
+                last = min(stored_until, following[1] - 1) if is_continued else stored_until
+                items += bisect_right(sequences, last)
+            stranger = self._connection.execute(_FIND_WRONG_USER, (*after, _ROWS_PER_CHECK)).get
+        except DecodeError, apsw.SQLError:  # The row is not JSON.
+            return [_UNREADABLE], 0, None
+        if stranger is not None:
+            return [f"the payment history index lists a wrong decision for {stranger}"], 0, None
+        return [], items, (page[-1][0], page[-1][1]) if len(rows) > len(page) else None
 
     def _find(self, query: str, take: _Take, user: str, bound: int, limit: int) -> set[int]:
         found: set[int] = set()

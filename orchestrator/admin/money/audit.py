@@ -143,15 +143,18 @@ def read_stopped(
     since: AuditCheckpoint | None = None,
     *,
     absent: Mapping[str, str] = {},
+    is_index_new: bool = False,
 ) -> Iterator[tuple[GatewayRecords, list[BankRecords]]]:
     """Yield the records from the databases of stopped nodes, without modifying the databases.
 
     If ``since`` is given, only the records after that checkpoint are read. Retired and ``absent`` banks are not
     read. Raises `nodes.storage.errors.DatabaseError` if a database is missing, in use or unreadable.
+    See `nodes.storage.interface.Database.read_gateway` for ``is_index_new``.
     """
     with ExitStack() as stack:
         with _matching(since) as after:
-            decided = stack.enter_context(database_at(gateway).read_gateway(after.get(GATEWAY)))
+            reading = database_at(gateway).read_gateway(after.get(GATEWAY), is_index_new=is_index_new)
+            decided = stack.enter_context(reading)
             ledgers = [
                 stack.enter_context(database_at(banks[name]).read_bank(name, after.get(name)))
                 for name in sorted(banks.keys() - absent.keys() - decided.retired)
@@ -249,9 +252,12 @@ def audit_files(
     receipts: Iterable[ClientReceipt] = (),
     since: AuditCheckpoint | None = None,
     absent: Mapping[str, str] = {},
+    *,
+    is_index_new: bool = False,
 ) -> AuditReport:
     """Audit the databases of stopped nodes. See `read_stopped`."""
-    return _audit_since(partial(read_stopped, gateway, banks, absent=absent), receipts, since)
+    read = partial(read_stopped, gateway, banks, absent=absent, is_index_new=is_index_new)
+    return _audit_since(read, receipts, since)
 
 
 def bank_databases(config: ClusterConfig, bank_files: Mapping[str, Path]) -> dict[str, Location]:

@@ -1,5 +1,8 @@
 """The remote reader returns exactly the snapshot."""
 
+import threading
+from concurrent.futures import CancelledError
+
 import pytest
 from msgspec.msgpack import encode
 from msgspec.structs import asdict, replace
@@ -97,6 +100,36 @@ def test_no_backup_is_taken_of_a_gateway_whose_tables_cannot_all_be_read(page):
     with pytest.raises(Internal, match="release"), read_snapshot(gateway, {"SBI": FakeNode()}, for_backup=True):
         pass
     assert find_absent(gateway, FakeNode()) == []
+
+
+def gateway_that_checks(check):
+    return FakeNode(ReadSnapshot=lambda request: check() if request.HasField("check_from") else state_of())
+
+
+def test_the_gateway_checks_its_tables_beside_the_caller_and_the_audit_reports_the_result():
+    has_records = threading.Event()
+
+    def check():
+        assert has_records.wait(60)
+        return pb.ReadSnapshotResponse(check_errors=["a wrong table"])
+
+    with read_snapshot(gateway_that_checks(check), {"SBI": FakeNode()}) as records:
+        has_records.set()
+        report = audit(*records)
+    assert (report.findings[0][:3], report.checkpoint) == (("file", "gateway", "a wrong table"), None)
+
+
+def test_a_check_that_fails_or_is_abandoned_never_passes():
+    def fail():
+        raise Unavailable("the gateway is down")
+
+    with read_snapshot(gateway_that_checks(fail), {"SBI": FakeNode()}) as records, pytest.raises(Unavailable):
+        audit(*records)
+    endless = gateway_that_checks(lambda: pb.ReadSnapshotResponse(next_check_from=b"more"))
+    with read_snapshot(endless, {"SBI": FakeNode()}) as (records, _):
+        pass
+    with pytest.raises(CancelledError):
+        records.await_check()
 
 
 def audit_bank_that_sends(page):

@@ -18,6 +18,12 @@ WRONG_HISTORY = [
     f"DELETE FROM history {OLD_ROW}",
     f"UPDATE history SET sequences = '[1]' {OLD_ROW}",
     f"UPDATE history SET sequences = 'no JSON' {OLD_ROW}",
+    f"UPDATE history SET sequences = '[1,3,2,4]' {OLD_ROW}",
+    f"UPDATE history SET sequences = '[1,2,2,4]' {OLD_ROW}",
+    "INSERT INTO history VALUES ('bob', 2, '[2]')",  # A lookup of what follows 2 would skip 3 and 4.
+    f"UPDATE history SET sequences = '[1,2,4]' {OLD_ROW}; INSERT INTO history VALUES ('bob', 4, '[4]')",
+    "DELETE FROM history WHERE user = 'bob'",
+    "UPDATE history_progress SET sequence = 70",
     "INSERT INTO history VALUES ('zoe', 2, '[2]')",
     "INSERT INTO history VALUES ('zoe', 999, '[999]')",
 ]

@@ -111,7 +111,7 @@ def test_a_backup_that_would_fill_the_disk_is_refused(folder, monkeypatch):
 
 def test_a_terminated_backup_leaves_no_partial_copy(folder, monkeypatch):
     """A crontab with `timeout` may terminate one every hour."""
-    monkeypatch.setattr(backup_module, "audit_copy", lambda *_: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(backup_module, "audit_copy", lambda *_, **__: signal.raise_signal(signal.SIGTERM))
     with pytest.raises(KeyboardInterrupt):
         save(folder)
     assert not list(folder.root.glob(".*.part"))
