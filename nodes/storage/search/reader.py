@@ -80,6 +80,16 @@ async def search(store: SearchableStore, query: Query, sequences: range, limit: 
     return Found(found[:limit], _from(sequences, found[limit].sequence) if found[limit:] else sequences)
 
 
+async def find_candidates(
+    tables: SearchTables, query: Query, sequences: range, limit: int
+) -> tuple[Sequence[int], range]:
+    """Like `search`, but read no decision, and return sequences among which the caller must select the matches."""
+    state = await tables.read_state()
+    if sequences and sequences[0] <= state.last_sequence:
+        return await _Descent(tables, state, query, sequences).find(limit, _STEP_COST_MAX)
+    return sequences[:limit], sequences[limit:]
+
+
 async def search_requests(
     store: SearchableStore, merchant: str, ended_by: Kind | None, sequences: range, limit: int
 ) -> Found:
@@ -149,15 +159,19 @@ class _Descent:
 
     async def run(self, limit: int, cost_max: int) -> Found:
         """Walk until ``limit`` decisions are found, or until the cost is reached."""
+        found, rest = await self.find(limit, cost_max)
+        return Found((await self._tables.read_decisions(found))[:: self._sequences.step], rest)
+
+    async def find(self, limit: int, cost_max: int) -> tuple[list[int], range]:
+        """Like `run`, but return only the sequences of the decisions."""
         found: list[int] = []
-        step = self._sequences.step
         async with aclosing(self._walk_roots()) as walk:
             async for matches, following in walk:
                 found += await self._check_references(matches)
                 rest = _from(self._sequences, found[limit] if found[limit:] else following)
                 if len(found) >= limit or self.cost >= cost_max:
                     break
-        return Found((await self._tables.read_decisions(found[:limit]))[::step], rest)
+        return found[:limit], rest
 
     async def _check_references(self, sequences: list[int]) -> list[int]:
         if not (sequences and self._query.short_reference):

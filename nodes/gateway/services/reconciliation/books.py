@@ -45,7 +45,7 @@ from nodes.storage.books import (
 )
 
 _STEP_MERCHANTS = 100
-_STEP_ACCOUNTS = 2000
+_STEP_ACCOUNTS = 10_000
 _STEP_PAYOUTS = 250
 _STEP_WINDOWS = 100
 

@@ -3,10 +3,10 @@
 A refund belongs to the period in which it was made, so the totals of a period that has ended never change. It
 counts against the till of the sale that it refunds.
 
-The search index finds the period's transactions without reading other periods. They are read in steps, between
-which other users take their turns. The totals are then cached in memory, together with the sequence number up to
-which they are complete, so a later call reads only newer decisions. Nothing is written to the database, so the
-totals add no cost to a payment.
+The search index finds the period's transactions without reading other periods. The database adds them up in
+steps, between which other users take their turns. The totals are then cached in memory, together with the sequence
+number up to which they are complete, so a later call reads only newer decisions. Nothing is written to the
+database, so the totals add no cost to a payment.
 
 The stored daily turnover cannot be used instead, because it counts UTC days and does not distinguish between kinds
 of transaction.
@@ -26,25 +26,23 @@ from msgspec.structs import replace
 from interbank.v1 import feed_pb2 as pb
 from nodes.common.clock import clock
 from nodes.core.kinds import REFUNDABLE
-from nodes.core.models import Kind, Transaction
+from nodes.core.models import Kind
 from nodes.core.users.api_keys import ApiKey
 from nodes.gateway.batch import ReadState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.account_statements.statements import period_of_days
 from nodes.rpc.errors import invalid_fields
+from nodes.storage.books import Takings
 from nodes.storage.origins import load_origins
 from nodes.storage.search import terms
-from nodes.storage.search.reader import search
+from nodes.storage.search.reader import find_candidates
 from nodes.wire.codec import timestamp_to_proto
 
-_STEP_ROWS = 500
+_STEP_ROWS = 4000
 _CACHED_ROWS_MAX = 30_000
 """The size of the cache. A period counts as one row, and so does each of its tills."""
 _YEAR_9000_S = 221_845_392_000
 _KINDS = REFUNDABLE | {Kind.REFUND}
-
-_Counted = tuple[Transaction, str]
-"""A committed transaction, and the ID of the till to which it belongs, which may be empty."""
 
 
 @dataclass(slots=True)
@@ -52,9 +50,9 @@ class _Total:
     count: int = 0
     amount_minor: int = 0
 
-    def add(self, amount_minor: int) -> None:
-        self.count += 1
-        self.amount_minor += amount_minor
+    def add(self, takings: Takings) -> None:
+        self.count += takings.transactions
+        self.amount_minor += takings.amount_minor
 
     def to_proto(self) -> pb.GetDailySalesResponse.Total:
         return pb.GetDailySalesResponse.Total(count=self.count, amount_minor=str(self.amount_minor))
@@ -79,13 +77,12 @@ class _Tally:
     returned: _Total = field(default_factory=_Total)
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def add(self, user: str, counted: Iterable[_Counted]) -> None:
-        for transaction, till_id in counted:
-            is_refund = transaction.kind is Kind.REFUND
-            if transaction.payee == user:
-                (self.returned if is_refund else self.takings[till_id].sales).add(transaction.amount_minor)
-            elif transaction.payer == user:
-                (self.takings[till_id].refunds if is_refund else self.paid_out).add(transaction.amount_minor)
+    def add(self, counted: Iterable[Takings]) -> None:
+        for row in counted:
+            if row.is_credit:
+                (self.returned if row.is_refund else self.takings[row.till_id].sales).add(row)
+            else:
+                (self.takings[row.till_id].refunds if row.is_refund else self.paid_out).add(row)
 
     def to_proto(self) -> pb.GetDailySalesResponse:
         rows = []
@@ -166,10 +163,8 @@ class DailySales:
             while not is_complete:
                 step = partial(_read_step, query, tally.next_sequence)
                 counted, tally.next_sequence, is_complete = await self._engine.read(step)
-                tally.add(user, counted)
+                tally.add(counted)
                 self._tallies[key] = tally  # The cache measures a value only when it is stored.
-                # With a user, each step would first scan the user's history, which costs more than the index.
-                query = replace(query, user="")
         return tally
 
 
@@ -187,16 +182,14 @@ async def _find_till(user: str, till_id: str, state: ReadState) -> ApiKey | None
     return await state.store.registry.find_api_key(user, till_id)
 
 
-async def _read_step(query: terms.Query, start: int, state: ReadState) -> tuple[list[_Counted], int, bool]:
-    """Return the next matches from ``start`` on, the sequence at which to continue, and whether none are left."""
+async def _read_step(query: terms.Query, start: int, state: ReadState) -> tuple[list[Takings], int, bool]:
+    """Return the next sums from ``start`` on, the sequence at which to continue, and whether none are left."""
     end = max(start, state.last_sequence + 1)
-    decisions, rest = await search(state.store, query, range(start, end), _STEP_ROWS)
-    moved = [
-        transaction
-        for decision in decisions
-        if decision.is_committed
-        and (transaction := decision.transaction).kind in _KINDS
-        and transaction.payer != transaction.payee
-    ]
-    refunded = await load_origins(state.store, [it for it in moved if it.kind is Kind.REFUND])
-    return [(it, refunded.get(it.key, it).till_id) for it in moved], rest.start if rest else end, not rest
+    store, times_us = state.store, range(query.decided_from_us, query.decided_before_us)
+    sequences, rest = await find_candidates(store.search_tables, query, range(start, end), _STEP_ROWS)
+    sums = await store.books.sum_takings(query.user, _KINDS, sequences, times_us) if sequences else []
+    refunds = await store.search_tables.read_decisions(row.refund_sequence for row in sums if row.refund_sequence)
+    sales = await load_origins(store, [refund.transaction for refund in refunds])
+    tills = {it.sequence: sales.get(it.transaction.key, it.transaction).till_id for it in refunds}
+    counted = [row._replace(till_id=tills.get(row.refund_sequence, row.till_id)) for row in sums]
+    return counted, rest.start if rest else end, not rest

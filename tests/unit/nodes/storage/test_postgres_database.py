@@ -370,6 +370,7 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
             await store.books.list_funding_of("B", 0, 9000, ["b"], [1])
             await store.books.sum_refunds_and_withdrawals(["a1", "b"], 50, 55)
             await store.books.list_movements([Kind.PAYMENT, Kind.REFUND], range(50, 55), range(2**62))
+            await store.books.sum_takings("b", [Kind.PAYMENT, Kind.REFUND], [50, 55], range(2**62))
             await store.read_follow_ons((ID, "a"), 5), await store.due_decisions(9000, ["A", "B"], 5)
             await store.commit(GatewayChanges([decision(next(sequences), kind=Kind.VOID, reference=(ID, "a"))]))
         else:
@@ -391,3 +392,21 @@ async def test_no_read_scans_a_table_that_has_grown_since_it_was_planned(postgre
     sessions = "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'lease:%'"
     await until(lambda: not postgres.sql(sessions))  # A session reports its statistics when it ends.
     assert 50 < postgres.sql(ROWS_READ, location)[0][0] < 3000, postgres.sql(ROWS_BY_INDEX, location)
+
+
+GROW_MEMBERS = """
+INSERT INTO user_account SELECT 'm' || n, 'B', '', false FROM generate_series(1000, 4999) AS n;
+INSERT INTO decision
+SELECT n, 1, decode(md5(n::text), 'hex'), '', 'B', 'm' || n, 'B', 1, '', '', 2, 0, 0, 0, 0, 0, 13
+FROM generate_series(1000, 4999) AS n WHERE n <> 2050; ANALYZE
+"""
+
+
+async def test_a_step_of_the_search_for_accounts_without_an_open_reads_only_its_own_members(postgres):
+    location = postgres.create_database()
+    async with await database_at(location).open_gateway() as store:
+        postgres.sql(GROW_MEMBERS, location)
+        assert await store.books.read_unopened("B", "m2000", 100) == (["m2050"], "m2100")
+        assert await store.books.read_unopened("B", "m4950", 100) == ([], "")
+    await until(lambda: not postgres.sql("SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'lease:%'"))
+    assert 300 < postgres.sql(ROWS_READ, location)[0][0] < 1000, postgres.sql(ROWS_BY_INDEX, location)

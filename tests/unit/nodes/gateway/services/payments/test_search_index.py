@@ -318,22 +318,17 @@ async def test_daily_sales_are_exact_across_local_midnights_and_interrupted_call
 
 async def test_daily_sales_read_neither_earlier_days_nor_the_same_sale_twice(gateway, monkeypatch):
     monkeypatch.setattr(tree, "FANOUT", 4)
-    monkeypatch.setattr(reader, "_SCAN_ROWS", 8)
     log = [replace(it, decided_at_us=START_US + it.sequence * 3600 * SECOND_US) for it in random_log(3, 1500)]
     await gateway.write(log)
     monkeypatch.setattr(sales, "clock", Mock(now_s=lambda: log[-1].decided_at_us // SECOND_US))
     rows = []
 
-    def count_rows(method):
-        async def counted(*arguments):
-            rows.extend(found := await method(*arguments))
-            return found
+    async def count_rows(user, kinds, sequences, times_us):
+        rows.extend(sequences)
+        return await sum_takings(user, kinds, sequences, times_us)
 
-        return counted
-
-    monkeypatch.setattr(gateway.store, "history_after", count_rows(gateway.store.history_after))
-    tables = gateway.store.search_tables
-    monkeypatch.setattr(tables, "read_decisions", count_rows(tables.read_decisions))
+    sum_takings = gateway.store.books.sum_takings
+    monkeypatch.setattr(gateway.store.books, "sum_takings", count_rows)
     daily = sales.DailySales(gateway, UTC)
     first = await daily.read(SHOP, feed_pb2.GetDailySalesRequest())
     assert 0 < first.sales.count <= len(rows) < 60
