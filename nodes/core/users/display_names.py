@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 from interbank.sanitize import describe_character
 from nodes.core.models import Record
 from nodes.core.users.merchants import MerchantNames, validate_merchant_name
+from nodes.core.users.name_search import list_spellings
 from nodes.core.users.registry import RegistryError, User
 
 CONTACT_SEPARATOR = ", "
@@ -42,6 +43,8 @@ class DisplayName(Record, frozen=True):
     """The language tag for the user's mails, such as ``de``, or an empty string."""
     indexed_address: str = ""
     """The contact's address in lower case, which the store derives. It only finds candidates."""
+    spellings: str = ""
+    """The result of `spell_out`, which the store derives too. A row of an earlier release may still lack it."""
 
     @property
     def is_contact_erased(self) -> bool:
@@ -89,6 +92,13 @@ def shorten_name(name: str) -> str:
         return ""
     *given, family = words
     return " ".join([*given[:1], next(filter(str.isalnum, family)) + "."])
+
+
+def spell_out(row: DisplayName) -> str:
+    """Return the spellings of what other customers see of a user, a bar, and those of what only staff see."""
+    if not (row.text or row.contact):
+        return ""
+    return f"{list_spellings(row.user, shorten_name(row.text))}|{list_spellings(row.text, row.contact)}"
 
 
 def refuse_merchant_names(names: Mapping[str, str], merchants: MerchantNames) -> None:

@@ -31,6 +31,7 @@ from nodes.storage.gateway_tables import (
     REAL_ACCOUNT,
     RECENT_COMMIT,
     SIGNATURE,
+    TABLES,
     TRUNCATION,
     WEBHOOK_ENDPOINT,
     save_rows,
@@ -55,7 +56,8 @@ async def _copy_user_rows(back: Histories, table: str, take_back: Callable[[Any,
         users = await back.store.registry.load_users({row.user for row in change.rows})
         rows = [take_back(row, users[row.user]) for row in change.rows if row.user in users]
         rows += [row for row in change.rows if not row.user]  # such as the end of an import
-        await back.store.commit(GatewayChanges(rows=[replace(change, rows=[*filter(None, rows)])]))
+        kept = [TABLES[table].derive(row) for row in rows if row]  # No derived column may keep an erased text.
+        await back.store.commit(GatewayChanges(rows=[replace(change, rows=kept)]))
 
 
 async def _take_passwords_back(back: Histories, table: str) -> None:
@@ -180,7 +182,7 @@ def _erase_later_contact(row: DisplayName, at_us: int, result: StepBack) -> Disp
         return row
     result.note(Repair.CONTACT, row.user)
     # An import may set the contact again, unless somebody erased it on purpose.
-    return replace(row, contact="", contact_set_at_us=0, language="", indexed_address="") if row.contact else row
+    return replace(row, contact="", contact_set_at_us=0, language="") if row.contact else row
 
 
 def _erase_later_name(row: DisplayName, at_us: int, result: StepBack) -> DisplayName | None:

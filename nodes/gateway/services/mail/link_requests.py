@@ -19,14 +19,14 @@ from functools import partial
 from interbank.names import fold_user, is_user_name
 from nodes.common.clock import clock
 from nodes.common.scheduling.rate_limits import LeakyBuckets
-from nodes.core.history.records import RECORDS_PAGE
 from nodes.core.users.mail import MailKind, MailState, address_in, new_mail, restore_dots
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.registry.live import LiveRegistry
+from nodes.gateway.registry.people import index_names
 from nodes.rpc.errors import FailedPrecondition, ResourceExhausted
 from nodes.storage.gateway_changes import GatewayChanges
-from nodes.storage.registry_tables import RegistryWrites, with_index
+from nodes.storage.registry_tables import RegistryWrites
 
 PER_MEMBER = 3, 45 * 60.0
 """A limit is the size of a burst, and the seconds after which one more request is allowed."""
@@ -80,10 +80,8 @@ class LinkRequests:
         self.waiting.put_nowait((text, language))
 
     async def run(self) -> None:
-        """Index the addresses that an earlier release has stored, and then carry out the requests."""
-        after = ""
-        while self._registry.has_mail_server and (after := await self._engine.query(partial(_index_page, after))):
-            pass
+        """Index the names and addresses that an earlier release has stored, and then carry out the requests."""
+        await index_names(self._engine)
         while True:
             await self._engine.query(partial(self._queue, *await self.waiting.get()))
             self.waiting.task_done()
@@ -108,11 +106,3 @@ class LinkRequests:
         if mails:
             await state.store.commit(GatewayChanges(registry=RegistryWrites(mails=mails)))
             self._registry.mail_queued.set()
-
-
-async def _index_page(after: str, state: GatewayState) -> str:
-    """Index one page of contacts, and return the next page's ``after``, or an empty string."""
-    page = await state.store.registry.read_unindexed_rows(after, RECORDS_PAGE)
-    if rows := [row for row in page if with_index(row) != row]:
-        await state.store.commit(GatewayChanges(registry=RegistryWrites(display_names=rows)))
-    return page[-1].user if page else ""

@@ -36,7 +36,7 @@ from nodes.presentation.users import LINK_EXPIRED, describe_status
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.gateway_tables import save_endpoints
 from nodes.storage.registry_change import store_registry_change
-from nodes.storage.registry_tables import RegistryWrites
+from nodes.storage.registry_tables import RegistryWrites, with_index
 from orchestrator.backup.retention import delete_old_backups
 from orchestrator.cli.backups.backup import backup
 from orchestrator.cli.backups.recover import recover, restore
@@ -238,7 +238,8 @@ def test_going_back_erases_a_later_contact_but_not_the_earlier_name(site):
     assert site.recover(to_us=MOMENT_US).step_back.repairs == {Repair.CONTACT: ["alice"]}
     with site.running() as nodes:
         rows = run_without_loop(nodes.gateway.store.registry.read_display_rows(0, 9))
-    assert rows == [alice, replace(bob, indexed_address="bob@x.org")]
+    assert rows == [with_index(alice), with_index(bob)]
+    assert "thief" not in str(rows)
 
 
 def test_nobody_is_locked_for_pairing_a_till_or_accepting_an_invitation(site):

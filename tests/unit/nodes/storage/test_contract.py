@@ -50,7 +50,7 @@ from nodes.storage.gateway_tables import save_payouts, with_serial
 from nodes.storage.interface import Counters
 from nodes.storage.postgres import lease
 from nodes.storage.registry_change import erase_departed, erase_display_names, store_registry_change
-from nodes.storage.registry_tables import PasswordRow, RegistryWrites
+from nodes.storage.registry_tables import PasswordRow, RegistryWrites, with_index
 from nodes.storage.summaries import TurnoverKey
 from nodes.storage.summary_check import WRONG_TOTALS, check_summaries
 from nodes.storage.turnover import DAY_US
@@ -1262,7 +1262,7 @@ async def test_display_names_and_their_erasures_reach_a_lagging_log_and_a_copy(g
     rows = [DisplayName("alice", "Alice O'Weiß", 5, "48213", 7), DisplayName("bob", "Bob Berg", 5, "b@x.org", 7)]
     await gateway.store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
     await erase_display_names(gateway.store, ["bob", "carol"], now_us=1)
-    rows[1] = DisplayName("bob", "", 6, "", 8)
+    rows = [with_index(rows[0]), DisplayName("bob", "", 6, "", 8)]
     [[change]] = await gateway.store.tables.read_recent(0, await gateway.store.tables.position())
     assert set(change.rows) == set(rows)
     await gateway.stop()

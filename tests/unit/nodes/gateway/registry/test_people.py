@@ -14,6 +14,7 @@ from nodes.storage.registry_change import store_registry_change
 @pytest.fixture
 async def campus(administered, monkeypatch):
     monkeypatch.setattr(people, "_STEP_ROWS", 2)
+    monkeypatch.setattr(people, "_STEP_SCANNED", 2)
     await administered.start()
     await administered.apply([])
     for number, name in enumerate(("Anna Müller", "Jonas Weber", "Eva Roth", "Jan Mueller")):

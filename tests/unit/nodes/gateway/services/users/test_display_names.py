@@ -83,7 +83,7 @@ async def test_erased_names_are_in_no_file_of_the_open_database_and_reach_no_lag
     await store.commit(with_serial(GatewayChanges(registry=RegistryWrites(display_names=rows)), 1, 1))
     await erase_display_names(store, [row.user for row in rows if row.text == NAME], 2)
     content = b"".join(path.read_bytes() for path in tmp_path.glob("gateway.db*"))
-    assert (b"Bob Stays" in content, b"Quill" in content) == (True, False)
+    assert (b"Bob Stays" in content, b"quill" in content.lower()) == (True, False)
     [[change]] = await store.tables.read_recent(0, await store.tables.position())
     assert sorted(row.text for row in change.rows) == [""] * 500 + ["Bob Stays"] * 1500
 
