@@ -1,11 +1,11 @@
 """What a customer is told about a declined transaction."""
 
 REASON_TEXTS = {
-    "insufficient_funds": "there is not enough money in the account",
+    "insufficient_funds": "there was not enough money in the account",
     "payer_account_not_found": "the payer's account does not exist",
     "payee_account_not_found": "the payee's account does not exist",
     "currency_mismatch": "one of the accounts is in another currency",
-    "bank_unavailable": "a bank is not responding (try again later)",
+    "bank_unavailable": "a bank was not responding (try again later)",
     "balance_limit_exceeded": "the payee's bank cannot accept this much at the moment (contact the operator)",
     "aborted_by_bank": "a bank interrupted the payment (try again)",
     "not_authorized": "the bank could not verify the approval (log in again)",
@@ -16,11 +16,11 @@ REASON_TEXTS = {
     "already_captured": "the reservation has already been captured (to return the money, refund it)",
     "already_voided": "the reservation has already been released (ask the payer to pay again)",
     "exceeds_authorized": "the amount is more than what was reserved",
-    "user_limit_exceeded": "the limit for one payment or for today is exceeded (pay less, or ask to raise it)",
+    "user_limit_exceeded": "the limit for one payment or for the day was exceeded (pay less, or ask to raise it)",
     "bank_limit_exceeded": "the payer's bank cannot send this amount at the moment (try again later)",
-    "account_frozen": "the account is frozen (contact the operator)",
+    "account_frozen": "the account was frozen (contact the operator)",
     "account_closed": "the account is closed (use another account)",
-    "payee_cannot_receive": "the payee's account cannot receive payments (ask for another account)",
+    "payee_cannot_receive": "the payee's account could not receive payments (ask for another account)",
     "account_not_empty": "the account still has a balance or unfinished payments",
     "already_settled": "the amount has already been settled",
     "account_exists": "the account already exists",

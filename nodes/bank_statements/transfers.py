@@ -21,7 +21,7 @@ from interbank.v1.bank_statement_pb2 import (
 from nodes.core.closed_loop.bank_transfers import PAYOUT_FAULTS, State
 from nodes.core.closed_loop.skipped_days import SkippedDays, name_days
 from nodes.core.funding.batches import shorten
-from nodes.presentation.declines import explain_decline
+from nodes.presentation.declines import FORECASTS, explain_decline
 
 _STATES = {
     State.MATCHED: "Not credited yet",
@@ -163,7 +163,7 @@ def parse_difference(text: str, currency: str) -> int:
 def describe_state(state: int, reason: int = 0) -> str:
     """Return what has become of a transfer. ``reason`` is the `Reason` for a declined deposit."""
     if state == State.MATCHED and reason:
-        return f"Will be declined, because {explain_decline(reason)}"
+        return f"Will be declined, because {FORECASTS.get(reason) or explain_decline(reason)}"
     if state != State.DECLINED:
         return _STATES[State(state)]
     return f"Declined, because {explain_decline(reason)}"

@@ -7,6 +7,7 @@ come from `nodes.core.funding.batches.Batch`.
 from collections.abc import Iterable
 
 from interbank.money import format_money
+from interbank.v1.payment_pb2 import ACCOUNT_STATUS_CLOSED, Balance
 from nodes.core.closed_loop.bank_transfers import State
 
 ADVICE_LABEL = "Take care"
@@ -27,12 +28,31 @@ REBILLED = (
 )
 
 
-def warn_of_shortfall(available_minor: int, refundable_minor: int, currency: str) -> str:
-    """Return a warning if a payee cannot return all that is left of a payment, and otherwise an empty string."""
-    if available_minor >= refundable_minor:
+def describe_departure(*, is_float: bool, has_money: bool) -> str:
+    """Return what happens to a leaver, after any balance has been withdrawn."""
+    ending = "The accounts are closed, and the login is disabled. This cannot be undone."
+    if not has_money:
+        return f"{ending} There is no balance to pay out."
+    if is_float:
+        return f"{ending} The balance is a float, so it is paid to nobody."
+    return f"{ending} The next payout run for members pays the money, and the name is erased 30 days after that."
+
+
+def explain_closure(balance: Balance | None) -> str:
+    """Return why no money can move if an account is known to be closed, and otherwise an empty string."""
+    if balance and balance.status == ACCOUNT_STATUS_CLOSED:
+        return f"the account {balance.account} is closed, so it can neither send nor receive money"
+    return ""
+
+
+def warn_of_shortfall(available_minor: int, amount_minor: int, currency: str) -> str:
+    """Return a warning if a payee cannot return an amount, and otherwise an empty string."""
+    if available_minor >= amount_minor:
         return ""
+    if available_minor <= 0:
+        return "The payee has no money available, so a reversal is declined until the account receives some."
     return (
-        f"The payee cannot cover the whole {format_money(refundable_minor, currency)}. Reverse at most the"
+        f"The payee cannot cover the whole {format_money(amount_minor, currency)}. Reverse at most the"
         f" {format_money(available_minor, currency)} that is available, or wait."
     )
 

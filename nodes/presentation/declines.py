@@ -3,12 +3,12 @@
 from nodes.core.models import Reason
 
 CAUSES: dict[int, str] = {
-    Reason.INSUFFICIENT_FUNDS: "{payer} has too little money available",
-    Reason.PAYER_ACCOUNT_NOT_FOUND: "{payer} does not exist",
-    Reason.PAYEE_ACCOUNT_NOT_FOUND: "{payee} does not exist",
+    Reason.INSUFFICIENT_FUNDS: "{payer} had too little money available",
+    Reason.PAYER_ACCOUNT_NOT_FOUND: "{payer} did not exist",
+    Reason.PAYEE_ACCOUNT_NOT_FOUND: "{payee} did not exist",
     Reason.CURRENCY_MISMATCH: "an account or its bank's ledger uses a different currency",
     Reason.BANK_UNAVAILABLE: "the gateway did not receive every bank's vote before the deadline",
-    Reason.BALANCE_LIMIT_EXCEEDED: "the bank would exceed its ceiling, which only its own host can raise",
+    Reason.BALANCE_LIMIT_EXCEEDED: "the bank would have exceeded its ceiling, which only its own host can raise",
     Reason.ABORTED_BY_BANK: "a bank had already recorded this attempt as aborted, or another was still in doubt",
     Reason.NOT_AUTHORIZED: "a bank could not verify that the initiator authorized it",
     Reason.NOT_REFUNDABLE: "only a committed payment or capture can be refunded",
@@ -20,10 +20,10 @@ CAUSES: dict[int, str] = {
     Reason.EXCEEDS_AUTHORIZED: "the amount exceeds the authorized amount",
     Reason.USER_LIMIT_EXCEEDED: "it would have exceeded one of the payer's limits",
     Reason.BANK_LIMIT_EXCEEDED: "it would have exceeded the net debit cap of the payer's bank",
-    Reason.ACCOUNT_FROZEN: "{payer} is frozen",
-    Reason.ACCOUNT_CLOSED: "{payer} is closed",
-    Reason.PAYEE_CANNOT_RECEIVE: "{payee} is frozen or closed",
-    Reason.ACCOUNT_NOT_EMPTY: "{payer} is not empty: void its authorizations and withdraw its balance first",
+    Reason.ACCOUNT_FROZEN: "{payer} was frozen",
+    Reason.ACCOUNT_CLOSED: "{payer} was closed",
+    Reason.PAYEE_CANNOT_RECEIVE: "{payee} was frozen or closed",
+    Reason.ACCOUNT_NOT_EMPTY: "{payer} was not empty: void its authorizations and withdraw its balance first",
     Reason.ALREADY_SETTLED: "the debt had already been settled",
     Reason.ACCOUNT_EXISTS: "{payee} already exists",
     Reason.OPENING_BALANCE_DIFFERS: "{payee} already exists with a different opening balance",
@@ -43,6 +43,12 @@ CAUSES: dict[int, str] = {
     Reason.OTHER_LEG_DECLINED: "another leg of its payment group was declined",
     Reason.CASH_PAYOUT_STOPPED: "the office had stopped the cash payouts of {payer}",
 }
+"""A decline is read long after it has happened, so a cause that can pass is in the past tense."""
+FORECASTS: dict[int, str] = {
+    Reason.BALANCE_LIMIT_EXCEEDED: "the bank would exceed its ceiling, which only its own host can raise",
+    Reason.PAYEE_CANNOT_RECEIVE: "the account is frozen or closed",
+}
+"""The causes for which a preview predicts the decline of a deposit."""
 
 
 def explain_declined_reversal(reason: int, payer: str, payee: str) -> str:
@@ -50,7 +56,7 @@ def explain_declined_reversal(reason: int, payer: str, payee: str) -> str:
     if reason != Reason.ACCOUNT_FROZEN:
         return explain_decline(reason, payer, payee)
     return (
-        f"{payer} is frozen in its bank's own ledger; that bank must allow this debit there, and the reversal can"
+        f"{payer} was frozen in its bank's own ledger; that bank must allow this debit there, and the reversal can"
         " then be tried again"
     )
 

@@ -73,6 +73,11 @@ def describe_debt(debt: pb.Debt, verb: str = "pays") -> str:
     return f"{debt.debtor} {verb} {debt.creditor} {format_money(int(debt.amount_minor), debt.currency)}"
 
 
+def can_record_more(response: pb.SettleWindowResponse) -> bool:
+    """Return whether repeating a window's settlement can record one of the debts that remain."""
+    return len(response.remaining) > len(response.window.blocked_debts)
+
+
 def accounts_as_paid(payment: Payment) -> tuple[str, str]:
     """Return the account that pays and the account that is paid. In a settlement, the debtor pays."""
     if payment.kind == TRANSACTION_KIND_SETTLEMENT:
@@ -85,7 +90,7 @@ def summary_to_json(window: pb.Window) -> dict[str, object]:
     document = {
         name: getattr(window, name)
         for name in window.DESCRIPTOR.fields_by_name
-        if name not in ("banks", "debts", "settled_debts", "rebilled_debts", "settlements")
+        if name not in ("banks", "debts", "settled_debts", "rebilled_debts", "blocked_debts", "settlements")
     }
     times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
     return (

@@ -91,6 +91,11 @@ def summarize_import(
             f"This sets the contact of existing members: {shorten(updated)}. An email address is a credential:"
             " whoever reads its mail can take over the account and its money. Check each address."
         )
+    if skipped := [member.name for member, verdict in pairs if _is_skipped(verdict)]:
+        warnings.append(
+            f"This list overlaps the existing members in {len(skipped):,} of its {len(pairs):,} rows, which are"
+            f" skipped, and create no money: {shorten(skipped)}."
+        )
     if shared:
         warnings.append(
             f"These members would share an email address with another user: {shorten(shared)}. Whoever reads its"
@@ -103,6 +108,10 @@ def summarize_import(
         )
     ordered = dict(sorted(groups.items(), key=lambda group: len(group[1])))
     return ImportSummary(title, details, warnings, ordered, bool(added or updated))
+
+
+def _is_skipped(verdict: admin_pb2.ImportVerdict) -> bool:
+    return not (verdict.error or verdict.gets_contact or verdict.outcome == admin_pb2.IMPORT_OUTCOME_ADDED)
 
 
 def _count_members(count: int) -> str:

@@ -116,10 +116,10 @@ def test_a_refusal_by_the_bank_is_explained_to_both_operators(cluster, open_page
     olga = open_page(cluster, "olga", link)
     button(olga, "Accept").click()
     expect(olga.locator(".notice")).to_contain_text(
-        "but refused: the transaction was declined (the account has too little money available)"
+        "but refused: the transaction was declined (the account had too little money available)"
     )
     send_again(dave)
-    expect(dave.locator(".answer")).to_contain_text("Declined: the account has too little money available")
+    expect(dave.locator(".answer")).to_contain_text("Declined: the account had too little money available")
 
 
 @pytest.mark.ci

@@ -304,9 +304,14 @@ class RunBatchRequest(_message.Message):
     BATCH_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     WHOLE_BALANCE_ACCOUNTS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
     actor: _builtins.str
     """The user name of the person who orders the batch. It is required with the operator's certificate. In a call
     with a session token, it is ignored and the token's user is recorded instead.
+    """
+    name: _builtins.str
+    """The name that a second approver reads in place of the batch's `key`, which must be the payment ID of this name
+    as an idempotency key.
     """
     @_builtins.property
     def batch(self) -> Global___FundingBatch:
@@ -325,10 +330,11 @@ class RunBatchRequest(_message.Message):
         batch: Global___FundingBatch | None = ...,
         actor: _builtins.str = ...,
         whole_balance_accounts: _abc.Iterable[_builtins.str] | None = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "batch", b"batch", "whole_balance_accounts", b"whole_balance_accounts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "batch", b"batch", "name", b"name", "whole_balance_accounts", b"whole_balance_accounts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,7 +27,7 @@ from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 from interbank.v1 import activation_pb2 as interbank_dot_v1_dot_activation__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/proposal.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1dinterbank/v1/activation.proto\"\x8a\x05\n\x08Proposal\x12\n\n\x02id\x18\x01 \x01(\t\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.interbank.v1.ProposalState\x12\x10\n\x08proposer\x18\x03 \x01(\t\x12\r\n\x05title\x18\x04 \x01(\t\x12.\n\x07\x64\x65tails\x18\x05 \x03(\x0b\x32\x1d.interbank.v1.Proposal.Detail\x12/\n\x0bproposed_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\ndecided_by\x18\x08 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\t \x01(\t\x12\x16\n\x0etransaction_id\x18\n \x01(\t\x12\x1e\n\x16\x64uplicate_proposal_ids\x18\x0b \x03(\t\x12!\n\x19\x64uplicate_transaction_ids\x18\x0c \x03(\t\x12*\n\x04link\x18\r \x01(\x0b\x32\x1c.interbank.v1.ActivationLink\x12\x14\n\x0cinvited_user\x18\x0e \x01(\t\x12(\n\x0cinvited_role\x18\x0f \x01(\x0e\x32\x12.interbank.v1.Role\x12)\n\x05steps\x18\x10 \x03(\x0b\x32\x1a.interbank.v1.ProposalStep\x12\x12\n\ncan_finish\x18\x11 \x01(\x08\x12\x15\n\rpayout_run_id\x18\x13 \x01(\t\x1a\x39\n\x06\x44\x65tail\x12\r\n\x05label\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x12\n\nis_warning\x18\x03 \x01(\x08J\x04\x08\x12\x10\x13R\rpayout_window\"\xaa\x01\n\x0cProposalStep\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x12\n\x04note\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12&\n\x05state\x18\x06 \x01(\x0e\x32\x17.interbank.v1.StepState\x12\x13\n\x0btransfer_id\x18\x07 \x01(\t\"\x16\n\x14ListProposalsRequest\"[\n\x15ListProposalsResponse\x12)\n\tproposals\x18\x01 \x03(\x0b\x32\x16.interbank.v1.Proposal\x12\x17\n\x0fsecond_approver\x18\x02 \x01(\x08\" \n\x12GetProposalRequest\x12\n\n\x02id\x18\x01 \x01(\t\"?\n\x13GetProposalResponse\x12(\n\x08proposal\x18\x01 \x01(\x0b\x32\x16.interbank.v1.Proposal\"#\n\x15\x41\x63\x63\x65ptProposalRequest\x12\n\n\x02id\x18\x01 \x01(\t\"B\n\x16\x41\x63\x63\x65ptProposalResponse\x12(\n\x08proposal\x18\x01 \x01(\x0b\x32\x16.interbank.v1.Proposal\"#\n\x15RejectProposalRequest\x12\n\n\x02id\x18\x01 \x01(\t\"B\n\x16RejectProposalResponse\x12(\n\x08proposal\x18\x01 \x01(\x0b\x32\x16.interbank.v1.Proposal*\x93\x02\n\rProposalState\x12\x1e\n\x1aPROPOSAL_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16PROPOSAL_STATE_WAITING\x10\x01\x12\x1a\n\x16PROPOSAL_STATE_RUNNING\x10\x02\x12\x17\n\x13PROPOSAL_STATE_DONE\x10\x03\x12\x1a\n\x16PROPOSAL_STATE_REFUSED\x10\x04\x12\x1e\n\x1aPROPOSAL_STATE_UNCONFIRMED\x10\x05\x12\x1b\n\x17PROPOSAL_STATE_REJECTED\x10\x06\x12\x1a\n\x16PROPOSAL_STATE_EXPIRED\x10\x07\x12\x1c\n\x18PROPOSAL_STATE_CANCELLED\x10\x08*\x82\x01\n\tStepState\x12\x1a\n\x16STEP_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fSTEP_STATE_LEFT\x10\x01\x12\x13\n\x0fSTEP_STATE_DONE\x10\x02\x12\x17\n\x13STEP_STATE_DECLINED\x10\x03\x12\x16\n\x12STEP_STATE_SKIPPED\x10\x04\x32\xb9\x03\n\x0fProposalService\x12g\n\rListProposals\x12\".interbank.v1.ListProposalsRequest\x1a#.interbank.v1.ListProposalsResponse\"\r\x90\x02\x01\xaa\xbb\x18\x06\x1a\x04\n\x02\x02\x03\x12\x61\n\x0bGetProposal\x12 .interbank.v1.GetProposalRequest\x1a!.interbank.v1.GetProposalResponse\"\r\x90\x02\x01\xaa\xbb\x18\x06\x1a\x04\n\x02\x02\x03\x12l\n\x0e\x41\x63\x63\x65ptProposal\x12#.interbank.v1.AcceptProposalRequest\x1a$.interbank.v1.AcceptProposalResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\x1a\x03\n\x01\x02\xd0\x05\x01\x12l\n\x0eRejectProposal\x12#.interbank.v1.RejectProposalRequest\x1a$.interbank.v1.RejectProposalResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\x1a\x03\n\x01\x02\xd0\x05\x01\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1binterbank/v1/proposal.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\x1a\x1dinterbank/v1/activation.proto\"\x9f\x05\n\x08Proposal\x12\n\n\x02id\x18\x01 \x01(\t\x12*\n\x05state\x18\x02 \x01(\x0e\x32\x1b.interbank.v1.ProposalState\x12\x10\n\x08proposer\x18\x03 \x01(\t\x12\r\n\x05title\x18\x04 \x01(\t\x12.\n\x07\x64\x65tails\x18\x05 \x03(\x0b\x32\x1d.interbank.v1.Proposal.Detail\x12/\n\x0bproposed_at\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x12\n\ndecided_by\x18\x08 \x01(\t\x12\x13\n\x0b\x65xplanation\x18\t \x01(\t\x12\x16\n\x0etransaction_id\x18\n \x01(\t\x12\x1e\n\x16\x64uplicate_proposal_ids\x18\x0b \x03(\t\x12!\n\x19\x64uplicate_transaction_ids\x18\x0c \x03(\t\x12*\n\x04link\x18\r \x01(\x0b\x32\x1c.interbank.v1.ActivationLink\x12\x14\n\x0cinvited_user\x18\x0e \x01(\t\x12(\n\x0cinvited_role\x18\x0f \x01(\x0e\x32\x12.interbank.v1.Role\x12)\n\x05steps\x18\x10 \x03(\x0b\x32\x1a.interbank.v1.ProposalStep\x12\x12\n\ncan_finish\x18\x11 \x01(\x08\x12\x15\n\rpayout_run_id\x18\x13 \x01(\t\x12\x13\n\x0blocked_user\x18\x14 \x01(\t\x1a\x39\n\x06\x44\x65tail\x12\r\n\x05label\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\t\x12\x12\n\nis_warning\x18\x03 \x01(\x08J\x04\x08\x12\x10\x13R\rpayout_window\"\xaa\x01\n\x0cProposalStep\x12\x0e\n\x06\x61\x63tion\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x63\x63ount\x18\x02 \x01(\t\x12\x12\n\x04name\x18\x03 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x14\n\x0c\x61mount_minor\x18\x04 \x01(\x03\x12\x12\n\x04note\x18\x05 \x01(\tB\x04\xb0\xbb\x18\x01\x12&\n\x05state\x18\x06 \x01(\x0e\x32\x17.interbank.v1.StepState\x12\x13\n\x0btransfer_id\x18\x07 \x01(\t\"+\n\x14ListProposalsRequest\x12\x13\n\x0bsubject_ids\x18\x01 \x03(\t\"[\n\x15ListProposalsResponse\x12)\n\tproposals\x18\x01 \x03(\x0b\x32\x16.interbank.v1.Proposal\x12\x17\n\x0fsecond_approver\x18\x02 \x01(\x08\" \n\x12GetProposalRequest\x12\n\n\x02id\x18\x01 \x01(\t\"?\n\x13GetProposalResponse\x12(\n\x08proposal\x18\x01 \x01(\x0b\x32\x16.interbank.v1.Proposal\"#\n\x15\x41\x63\x63\x65ptProposalRequest\x12\n\n\x02id\x18\x01 \x01(\t\"B\n\x16\x41\x63\x63\x65ptProposalResponse\x12(\n\x08proposal\x18\x01 \x01(\x0b\x32\x16.interbank.v1.Proposal\"#\n\x15RejectProposalRequest\x12\n\n\x02id\x18\x01 \x01(\t\"B\n\x16RejectProposalResponse\x12(\n\x08proposal\x18\x01 \x01(\x0b\x32\x16.interbank.v1.Proposal*\x93\x02\n\rProposalState\x12\x1e\n\x1aPROPOSAL_STATE_UNSPECIFIED\x10\x00\x12\x1a\n\x16PROPOSAL_STATE_WAITING\x10\x01\x12\x1a\n\x16PROPOSAL_STATE_RUNNING\x10\x02\x12\x17\n\x13PROPOSAL_STATE_DONE\x10\x03\x12\x1a\n\x16PROPOSAL_STATE_REFUSED\x10\x04\x12\x1e\n\x1aPROPOSAL_STATE_UNCONFIRMED\x10\x05\x12\x1b\n\x17PROPOSAL_STATE_REJECTED\x10\x06\x12\x1a\n\x16PROPOSAL_STATE_EXPIRED\x10\x07\x12\x1c\n\x18PROPOSAL_STATE_CANCELLED\x10\x08*\x82\x01\n\tStepState\x12\x1a\n\x16STEP_STATE_UNSPECIFIED\x10\x00\x12\x13\n\x0fSTEP_STATE_LEFT\x10\x01\x12\x13\n\x0fSTEP_STATE_DONE\x10\x02\x12\x17\n\x13STEP_STATE_DECLINED\x10\x03\x12\x16\n\x12STEP_STATE_SKIPPED\x10\x04\x32\xb9\x03\n\x0fProposalService\x12g\n\rListProposals\x12\".interbank.v1.ListProposalsRequest\x1a#.interbank.v1.ListProposalsResponse\"\r\x90\x02\x01\xaa\xbb\x18\x06\x1a\x04\n\x02\x02\x03\x12\x61\n\x0bGetProposal\x12 .interbank.v1.GetProposalRequest\x1a!.interbank.v1.GetProposalResponse\"\r\x90\x02\x01\xaa\xbb\x18\x06\x1a\x04\n\x02\x02\x03\x12l\n\x0e\x41\x63\x63\x65ptProposal\x12#.interbank.v1.AcceptProposalRequest\x1a$.interbank.v1.AcceptProposalResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\x1a\x03\n\x01\x02\xd0\x05\x01\x12l\n\x0eRejectProposal\x12#.interbank.v1.RejectProposalRequest\x1a$.interbank.v1.RejectProposalResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\x1a\x03\n\x01\x02\xd0\x05\x01\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -47,32 +47,32 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PROPOSALSERVICE'].methods_by_name['AcceptProposal']._serialized_options = b'\220\002\002\252\273\030\010\032\003\n\001\002\320\005\001'
   _globals['_PROPOSALSERVICE'].methods_by_name['RejectProposal']._loaded_options = None
   _globals['_PROPOSALSERVICE'].methods_by_name['RejectProposal']._serialized_options = b'\220\002\002\252\273\030\010\032\003\n\001\002\320\005\001'
-  _globals['_PROPOSALSTATE']._serialized_start=1389
-  _globals['_PROPOSALSTATE']._serialized_end=1664
-  _globals['_STEPSTATE']._serialized_start=1667
-  _globals['_STEPSTATE']._serialized_end=1797
+  _globals['_PROPOSALSTATE']._serialized_start=1431
+  _globals['_PROPOSALSTATE']._serialized_end=1706
+  _globals['_STEPSTATE']._serialized_start=1709
+  _globals['_STEPSTATE']._serialized_end=1839
   _globals['_PROPOSAL']._serialized_start=137
-  _globals['_PROPOSAL']._serialized_end=787
-  _globals['_PROPOSAL_DETAIL']._serialized_start=709
-  _globals['_PROPOSAL_DETAIL']._serialized_end=766
-  _globals['_PROPOSALSTEP']._serialized_start=790
-  _globals['_PROPOSALSTEP']._serialized_end=960
-  _globals['_LISTPROPOSALSREQUEST']._serialized_start=962
-  _globals['_LISTPROPOSALSREQUEST']._serialized_end=984
-  _globals['_LISTPROPOSALSRESPONSE']._serialized_start=986
-  _globals['_LISTPROPOSALSRESPONSE']._serialized_end=1077
-  _globals['_GETPROPOSALREQUEST']._serialized_start=1079
-  _globals['_GETPROPOSALREQUEST']._serialized_end=1111
-  _globals['_GETPROPOSALRESPONSE']._serialized_start=1113
-  _globals['_GETPROPOSALRESPONSE']._serialized_end=1176
-  _globals['_ACCEPTPROPOSALREQUEST']._serialized_start=1178
-  _globals['_ACCEPTPROPOSALREQUEST']._serialized_end=1213
-  _globals['_ACCEPTPROPOSALRESPONSE']._serialized_start=1215
-  _globals['_ACCEPTPROPOSALRESPONSE']._serialized_end=1281
-  _globals['_REJECTPROPOSALREQUEST']._serialized_start=1283
-  _globals['_REJECTPROPOSALREQUEST']._serialized_end=1318
-  _globals['_REJECTPROPOSALRESPONSE']._serialized_start=1320
-  _globals['_REJECTPROPOSALRESPONSE']._serialized_end=1386
-  _globals['_PROPOSALSERVICE']._serialized_start=1800
-  _globals['_PROPOSALSERVICE']._serialized_end=2241
+  _globals['_PROPOSAL']._serialized_end=808
+  _globals['_PROPOSAL_DETAIL']._serialized_start=730
+  _globals['_PROPOSAL_DETAIL']._serialized_end=787
+  _globals['_PROPOSALSTEP']._serialized_start=811
+  _globals['_PROPOSALSTEP']._serialized_end=981
+  _globals['_LISTPROPOSALSREQUEST']._serialized_start=983
+  _globals['_LISTPROPOSALSREQUEST']._serialized_end=1026
+  _globals['_LISTPROPOSALSRESPONSE']._serialized_start=1028
+  _globals['_LISTPROPOSALSRESPONSE']._serialized_end=1119
+  _globals['_GETPROPOSALREQUEST']._serialized_start=1121
+  _globals['_GETPROPOSALREQUEST']._serialized_end=1153
+  _globals['_GETPROPOSALRESPONSE']._serialized_start=1155
+  _globals['_GETPROPOSALRESPONSE']._serialized_end=1218
+  _globals['_ACCEPTPROPOSALREQUEST']._serialized_start=1220
+  _globals['_ACCEPTPROPOSALREQUEST']._serialized_end=1255
+  _globals['_ACCEPTPROPOSALRESPONSE']._serialized_start=1257
+  _globals['_ACCEPTPROPOSALRESPONSE']._serialized_end=1323
+  _globals['_REJECTPROPOSALREQUEST']._serialized_start=1325
+  _globals['_REJECTPROPOSALREQUEST']._serialized_end=1360
+  _globals['_REJECTPROPOSALRESPONSE']._serialized_start=1362
+  _globals['_REJECTPROPOSALRESPONSE']._serialized_end=1428
+  _globals['_PROPOSALSERVICE']._serialized_start=1842
+  _globals['_PROPOSALSERVICE']._serialized_end=2283
 # @@protoc_insertion_point(module_scope)

@@ -158,6 +158,7 @@ class Proposal(_message.Message):
     STEPS_FIELD_NUMBER: _builtins.int
     CAN_FINISH_FIELD_NUMBER: _builtins.int
     PAYOUT_RUN_ID_FIELD_NUMBER: _builtins.int
+    LOCKED_USER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. It is random, so it never refers to a different request, even after the gateway
     restarts.
@@ -167,7 +168,9 @@ class Proposal(_message.Message):
     proposer: _builtins.str
     """The user name of the operator who sent the request."""
     title: _builtins.str
-    """A one-line summary of the request, such as "Deposit ₹500.00 into bob@HDFC"."""
+    """A one-line summary of the request, such as "Deposit ₹500.00 into bob@HDFC". If other calls do a part of a
+    waiting request, the title and the details describe what is left.
+    """
     decided_by: _builtins.str
     """The user name of the operator who accepted or rejected the proposal. It is empty if no operator has done so."""
     explanation: _builtins.str
@@ -187,6 +190,10 @@ class Proposal(_message.Message):
     """
     payout_run_id: _builtins.str
     """For `StartPayoutRun` and `AbandonPayoutRun`, the ID of the run. It is empty for other requests."""
+    locked_user: _builtins.str
+    """For `SecureUser`, the name of the user, who was locked out as soon as the proposal was made. It is empty for
+    other requests, which change nothing until they are accepted.
+    """
     @_builtins.property
     def details(self) -> _containers.RepeatedCompositeFieldContainer[Global___Proposal.Detail]:
         """A description of every field of the request that has an effect. Passwords and password hashes are never
@@ -248,10 +255,11 @@ class Proposal(_message.Message):
         steps: _abc.Iterable[Global___ProposalStep] | None = ...,
         can_finish: _builtins.bool = ...,
         payout_run_id: _builtins.str = ...,
+        locked_user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expires_at", b"expires_at", "link", b"link", "proposed_at", b"proposed_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "payout_run_id", b"payout_run_id", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_finish", b"can_finish", "decided_by", b"decided_by", "details", b"details", "duplicate_proposal_ids", b"duplicate_proposal_ids", "duplicate_transaction_ids", b"duplicate_transaction_ids", "expires_at", b"expires_at", "explanation", b"explanation", "id", b"id", "invited_role", b"invited_role", "invited_user", b"invited_user", "link", b"link", "locked_user", b"locked_user", "payout_run_id", b"payout_run_id", "proposed_at", b"proposed_at", "proposer", b"proposer", "state", b"state", "steps", b"steps", "title", b"title", "transaction_id", b"transaction_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -305,17 +313,26 @@ Global___ProposalStep: _TypeAlias = ProposalStep  # noqa: Y015
 
 @_typing.final
 class ListProposalsRequest(_message.Message):
-    """The request message of `ListProposals`. It has no fields."""
+    """The request message of `ListProposals`."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def subject_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """If set, only the proposals that concern one of these subjects are returned. A subject is a user name, an account
+        as `user@BANK`, a window as `window 7`, or the ID of a transaction, a recall, a bank transfer or a payout run.
+        """
 
     def _unary_response(self) -> ListProposalsResponse: ...
     def __init__(
         self,
+        *,
+        subject_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["subject_ids", b"subject_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -79,6 +79,7 @@ class Window(_message.Message):
     NEEDS_SETTLEMENT_FIELD_NUMBER: _builtins.int
     SETTLEMENTS_FIELD_NUMBER: _builtins.int
     REBILLED_DEBTS_FIELD_NUMBER: _builtins.int
+    BLOCKED_DEBTS_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The number of the window. Windows are numbered consecutively, starting at 1."""
     state: Global___WindowState.ValueType
@@ -149,6 +150,12 @@ class Window(_message.Message):
     def rebilled_debts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Debt]:
         """The items of `debts` that may include amounts that were billed before, in a window that a recovery has lost."""
 
+    @_builtins.property
+    def blocked_debts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Debt]:
+        """The open items of `debts` that cannot be settled yet, usually because the same two banks have an earlier open
+        debt. Each has the reason in `error`.
+        """
+
     def __init__(
         self,
         *,
@@ -170,10 +177,11 @@ class Window(_message.Message):
         needs_settlement: _builtins.bool = ...,
         settlements: _abc.Iterable[Global___DebtSettlement] | None = ...,
         rebilled_debts: _abc.Iterable[Global___Debt] | None = ...,
+        blocked_debts: _abc.Iterable[Global___Debt] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "rebilled_debts", b"rebilled_debts", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "blocked_debts", b"blocked_debts", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "rebilled_debts", b"rebilled_debts", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -59,6 +59,13 @@ def find_uncovered_weekdays(covered_through: str, part: Part) -> SkippedDays | N
     return _weekdays_between(covered_through, first)
 
 
+def without_covered(skipped: SkippedDays | None, covered_through: str) -> SkippedDays | None:
+    """Return the days to tell staff about. A statement without a number may cover the place of a missing one."""
+    if skipped is None or skipped.last_date <= covered_through:
+        return None
+    return skipped._replace(first_date=max(skipped.first_date, add_days(covered_through, 1)))
+
+
 def name_days(first_date: str, last_date: str) -> str:
     """Return a range of days as a part of a sentence."""
     return first_date if first_date == last_date else f"{first_date} to {last_date}"

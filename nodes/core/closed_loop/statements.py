@@ -53,7 +53,12 @@ from nodes.core.closed_loop.equal_credits import (
 )
 from nodes.core.closed_loop.real_account import Correction, RealAccount, add_days
 from nodes.core.closed_loop.recalls import may_concern
-from nodes.core.closed_loop.skipped_days import SkippedDays, find_skipped_days, find_uncovered_weekdays
+from nodes.core.closed_loop.skipped_days import (
+    SkippedDays,
+    find_skipped_days,
+    find_uncovered_weekdays,
+    without_covered,
+)
 from nodes.core.closed_loop.statement_parts import Part, Statement
 from nodes.core.closed_loop.statement_refusals import (
     CorrectionOrder,
@@ -263,10 +268,11 @@ class _Books:
         if verdict.fault and self.account and _precedes_start(part, entries, account):
             after_first_day = self._judge(part, entries, add_days(account.first_date, 1), skipped)
             verdict = verdict if after_first_day.fault else after_first_day
+        uncovered = without_covered(skipped, account.imported_through)
         if verdict.fault:
-            self.faults.append(self._explain(part, entries, verdict, skipped))
-        elif skipped:
-            self.skipped.append(skipped)
+            self.faults.append(self._explain(part, entries, verdict, uncovered))
+        elif uncovered:
+            self.skipped.append(uncovered)
         self._advance(part, entries, verdict, correction_id)
         if skipped and self.account and skipped.last_date > self.account.skipped_through:
             self.account = replace(self.account, skipped_through=skipped.last_date)

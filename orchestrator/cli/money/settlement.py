@@ -36,6 +36,7 @@ lazy from nodes.core.settlement import check_positions
 lazy from nodes.presentation.settlement import (
     ACCOUNT_COLUMNS,
     accounts_to_rows,
+    can_record_more,
     describe_debt,
     report_to_json,
     summary_to_json,
@@ -267,9 +268,8 @@ def settle(*, number: int, reference: str, actor: str, output: str, folder: Clus
     if response.remaining:
         remaining = "".join(f"\n  {describe_debt(each)}: {each.error}" for each in response.remaining)
         _print(response.window, output, replayed=False)
-        raise CommandError(
-            f"window {number} is not settled yet; run the same command again to record the rest:{remaining}"
-        )
+        advice = "; run the same command again to record the rest" if can_record_more(response) else ""
+        raise CommandError(f"window {number} is not settled yet{advice}:{remaining}")
     if response.replayed:
         click.echo(f"Window {number} was already settled; nothing has changed.", err=True)
     _print(response.window, output, replayed=response.replayed)

@@ -24,8 +24,9 @@ from nodes.gateway.services.accounts.reversals import (
     read_refundable,
 )
 from nodes.gateway.services.bulk_funding.funder import find_made_by_hand, refuse_made_by_hand
+from nodes.gateway.services.payments.balances import refuse_closed
 from nodes.gateway.services.payments.committed import find_committed
-from nodes.gateway.services.payments.operator_orders import judge_order, name_account, parse_change
+from nodes.gateway.services.payments.operator_orders import fold_account, judge_order, name_account, parse_change
 from nodes.gateway.services.payout_evidence.stops import check_cash_payout
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
@@ -69,6 +70,7 @@ async def _describe_change(request: pb.ChangeAccountRequest, scope: Scope) -> De
     await scope.engine.query(partial(check_cash_payout, change))
     is_credit = change.kind in FROM_BANK
     account = f"{change.payee}@{change.payee_bank}" if is_credit else f"{change.payer}@{change.payer_bank}"
+    await refuse_closed(scope.engine, account)
     amount = format_money(change.amount_minor, change.currency)
     title, effect = _ACCOUNT_CHANGES[change.kind]
     details = [("Account", account), *([("Amount", amount)] if change.amount_minor else []), ("Effect", effect)]
@@ -127,6 +129,7 @@ CHANGE_ACCOUNT = Action(
     pb.ChangeAccountRequest,
     subject=lambda request: name_account(request.account),
     describe=_describe_change,
+    subject_ids=lambda request: [fold_account(request.account)],
     premises=_read_change_premises,
     effect=attrgetter("kind", "amount_minor"),
     outdates_proposals=lambda request: int(request.kind) not in FUNDING,
@@ -159,8 +162,9 @@ async def _describe_reversal(request: pb.ReversePaymentRequest, scope: Scope) ->
     if not rest_minor or refund.amount_minor > rest_minor:
         raise FailedPrecondition(await explain_reversal(scope.engine, original, Reason.EXCEEDS_REFUNDABLE))
     money = partial(format_money, currency=original.currency)
-    amount = money(rest_minor if refund.is_remainder else refund.amount_minor)
+    amount = money(amount_minor := rest_minor if refund.is_remainder else refund.amount_minor)
     source, target = f"{refund.payer}@{refund.payer_bank}", f"{refund.payee}@{refund.payee_bank}"
+    await refuse_closed(scope.engine, source, target)
     available_minor = await read_available(scope.engine, original)
     fields = proposal_pb2.Proposal(transaction_id=format_transaction_id(*refund.key))
     details = [
@@ -182,7 +186,7 @@ async def _describe_reversal(request: pb.ReversePaymentRequest, scope: Scope) ->
         ("Reason", refund.memo),
     ]
     if available_minor is not None:
-        details += warn(cautions.warn_of_shortfall(available_minor, rest_minor, original.currency))
+        details += warn(cautions.warn_of_shortfall(available_minor, amount_minor, original.currency))
     return Description(f"Reverse a payment: return {amount} from {source} to {target}", details, None, fields)
 
 
@@ -195,6 +199,7 @@ REVERSE_PAYMENT = Action(
     pb.ReversePaymentRequest,
     subject=lambda request: f"the payment {request.original_id}",
     describe=_describe_reversal,
+    subject_ids=lambda request: [request.original_id],
     premises=_read_reversal_premises,
     effect=attrgetter("amount_minor"),
     admit=_refuse_derived_id,

@@ -4,8 +4,6 @@ A reversal differs from the payee's own refund only in its initiator. Both refer
 gateway and the banks count them towards the same refundable amount.
 """
 
-from contextlib import suppress
-
 from msgspec.structs import replace
 
 from interbank.money import format_money
@@ -14,11 +12,11 @@ from nodes.core.follow_ons import refund_of, refundable_minor
 from nodes.core.kinds import REFUNDABLE
 from nodes.core.models import BY_OPERATOR, Kind, Reason, Transaction
 from nodes.gateway.engine import PaymentEngine
-from nodes.gateway.services.payments.balances import read_accounts
+from nodes.gateway.services.payments.balances import read_balance
 from nodes.gateway.services.payments.lookup import find_original, parse_id
 from nodes.gateway.services.payments.operator_orders import parse_order
 from nodes.presentation.declines import explain_declined_reversal
-from nodes.rpc.errors import RpcError, invalid_fields
+from nodes.rpc.errors import invalid_fields
 
 _ALTERNATIVES = {
     Kind.DEPOSIT: "; to correct a deposit, withdraw the amount",
@@ -50,10 +48,8 @@ async def read_refundable(engine: PaymentEngine, original: Transaction) -> int:
 
 async def read_available(engine: PaymentEngine, original: Transaction) -> int | None:
     """Return the available balance of a payment's payee in minor units, or None if the bank does not report it."""
-    with suppress(RpcError):
-        accounts, _ = await read_accounts(engine, original.payee, original.payee_bank)
-        return accounts[0].balances[0].available_minor
-    return None
+    balance = await read_balance(engine, f"{original.payee}@{original.payee_bank}")
+    return balance.available_minor if balance else None
 
 
 async def explain_reversal(engine: PaymentEngine, original: Transaction, reason: Reason) -> str:
@@ -66,5 +62,6 @@ async def explain_reversal(engine: PaymentEngine, original: Transaction, reason:
     if reason is Reason.INSUFFICIENT_FUNDS:
         available_minor = await read_available(engine, original)
         available = "too little" if available_minor is None else format_money(available_minor, original.currency)
-        return f"{source} has {available} available; reverse a smaller amount, or try again later"
+        advice = "try again later" if available_minor == 0 else "reverse a smaller amount, or try again later"
+        return f"{source} has {available} available; {advice}"
     return explain_declined_reversal(reason, source, target)

@@ -68,9 +68,9 @@ async def _describe_new(request: pb.ImportStatementRequest, scope: Scope) -> Des
     return await asyncio.to_thread(_describe, request, found, await _group(scope.engine, found, due))
 
 
-async def _describe_rest(request: pb.ImportStatementRequest, engine: PaymentEngine) -> Description:
-    found, due = await match_import(engine, request, {}, is_stored=True)
-    return await asyncio.to_thread(_describe, request, found, await _group(engine, found, due))
+async def _describe_rest(request: pb.ImportStatementRequest, scope: Scope) -> Description:
+    found, due = await match_import(scope.engine, request, {}, is_stored=True)
+    return await asyncio.to_thread(_describe, request, found, await _group(scope.engine, found, due))
 
 
 async def _group(engine: PaymentEngine, found: Assessment, due: list[Item]) -> _Groups:

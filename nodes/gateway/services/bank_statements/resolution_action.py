@@ -24,6 +24,8 @@ from nodes.gateway.services.bank_statements.resolutions import (
     refuse_unexplained,
 )
 from nodes.gateway.services.bank_statements.steps import add_names, explain, start_step
+from nodes.gateway.services.payments.balances import refuse_closed
+from nodes.gateway.services.payments.operator_orders import fold_account
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.presentation.cautions import CHECK_LISTED_CREDITS, warn_of_dismissals, warn_of_transfer
@@ -37,12 +39,13 @@ _WITHDRAWS = "The recalled money is withdrawn once, as far as it is available. T
 async def _propose_one(request: pb.ResolveTransferRequest, scope: Scope) -> Description:
     refuse_unexplained(await read_choices(scope.engine, request))
     await _check_new(request, scope)
-    return await _describe_one(request, scope.engine)
+    await refuse_closed(scope.engine, request.account)
+    return await _describe_one(request, scope)
 
 
 async def _propose_several(request: pb.ResolveTransfersRequest, scope: Scope) -> Description:
     await _check_new(request, scope)
-    return await _describe_several(request, scope.engine)
+    return await _describe_several(request, scope)
 
 
 async def _check_new(request: Request, scope: Scope) -> None:
@@ -51,9 +54,9 @@ async def _check_new(request: Request, scope: Scope) -> None:
     refuse_waiting_withdrawals(choices, taken, await scope.list_proposed())
 
 
-async def _describe_one(request: pb.ResolveTransferRequest, engine: PaymentEngine) -> Description:
-    choice = await _check_one(request, engine)
-    taken = await find_take_backs(engine, request, [choice], is_stored=True)
+async def _describe_one(request: pb.ResolveTransferRequest, scope: Scope) -> Description:
+    choice = await _check_one(request, scope.engine)
+    taken = await find_take_backs(scope.engine, request, [choice], is_stored=True)
     details = [
         *_describe_entry(choice),
         *_describe_effect(choice, taken),
@@ -152,11 +155,11 @@ def _describe_take_backs(request: Request, choices: Sequence[Choice], taken: Tak
     return details
 
 
-async def _describe_several(request: pb.ResolveTransfersRequest, engine: PaymentEngine) -> Description:
-    choices = await check_resolution(engine, request)
+async def _describe_several(request: pb.ResolveTransfersRequest, scope: Scope) -> Description:
+    choices = await check_resolution(scope.engine, request)
     if not (left := [choice for choice in choices if not choice.is_done]):
         raise FailedPrecondition("these entries have already been resolved in this way")
-    taken = await find_take_backs(engine, request, left, is_stored=True)
+    taken = await find_take_backs(scope.engine, request, left, is_stored=True)
     title, details = _describe_credits(left) if left[0].account else _describe_dismissals(left, taken)
     details += _describe_take_backs(request, left, taken)
     if len(left) < len(choices):
@@ -255,6 +258,7 @@ RESOLVE_TRANSFER = Action(
     subject=lambda request: f"the bank transfer {request.id}",
     describe=_propose_one,
     restate=_describe_one,
+    subject_ids=lambda request: [request.id, fold_account(request.account)],
     effect=lambda request: (split_account(request.account), request.disposition),
     premises=_read_premises,
     judge=_judge_one,
@@ -265,6 +269,7 @@ RESOLVE_TRANSFERS = Action(
     subject=lambda _: "",
     describe=_propose_several,
     restate=_describe_several,
+    subject_ids=lambda request: (transfer.id for transfer in request.transfers),
     effect=lambda request: sorted((transfer.id, transfer.account) for transfer in request.transfers),
     premises=_read_premises,
     list_steps=_list_steps,

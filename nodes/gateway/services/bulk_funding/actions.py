@@ -33,19 +33,27 @@ from nodes.gateway.services.bulk_funding.preview import (
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.presentation.declines import explain_decline
+from nodes.rpc.errors import Unavailable
 
 
 async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
+    batch = parse_run(request, scope.access.currency)
+    await match_batch(scope.engine, batch)
+    refuse_contradictions(batch)
+    await refuse_lost_row_ids(scope.engine, batch)
+    return await _describe_rest(request, scope, needs_banks=True)
+
+
+async def _describe_rest(request: RunBatchRequest, scope: Scope, *, needs_banks: bool = False) -> Description:
+    """Describe the rows that would move money now, because another list may have completed the others."""
     engine, currency = scope.engine, scope.access.currency
     batch = parse_run(request, currency)
     await match_batch(engine, batch)
-    refuse_contradictions(batch)
-    await refuse_lost_row_ids(engine, batch)
     rows, left = [it.row for it in batch.rows], [it.row for it in batch.rows if it.is_left]
-    total = batch.money(sum(row.amount_minor for row in rows))
-    accounts = f"{len(batch.by_account):,} accounts" if len(batch.by_account) > 1 else rows[0].account
+    total, owners = batch.money(sum(row.amount_minor for row in left)), {row.account for row in left}
+    accounts = next(iter(owners)) if len(owners) == 1 else f"{len(owners):,} accounts"
     details = [
-        ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(rows):,}"),
+        ("Deposits" if batch.kind is Kind.DEPOSIT else "Withdrawals", f"{len(left):,}"),
         ("Total", total),
         ("Largest sum", describe_largest(((row.account, row.amount_minor) for row in left), currency)),
     ]
@@ -57,7 +65,12 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
         details.append(("Whole balances", f"{len(whole_balances):,}. Money that arrives later is not withdrawn."))
     for account in sorted(whole_balances):
         batch.mark_whole_balance(account)
-    await preview_batch(engine, batch)
+    try:
+        await preview_batch(engine, batch)
+    except Unavailable as error:
+        if needs_banks:
+            raise
+        batch.warnings.append(f"the accounts cannot be checked again, because {error.brief_message}")
     # The remaining errors are rows that their banks will decline, unless something changes until then.
     warnings = limit([progress.error for progress in batch.rows if progress.error]) + batch.list_warnings()
     if batch.rows_are_new:
@@ -69,8 +82,9 @@ async def _describe(request: RunBatchRequest, scope: Scope) -> Description:
     effect = f"Each row moves its money once, {extent}."
     if batch.kind is Kind.WITHDRAWAL:
         effect += " This is an uploaded list and not a window's payout, so nobody has checked what is owed."
-    details += [("Batch", quote(request.batch.key)), ("Effect", effect), ("Reason", shorten(reasons))]
-    return Description(title, details + warn(*warnings))
+    name = quote(request.name or request.batch.key)
+    details += [("List", name), ("Effect", effect), ("Reason", shorten(reasons))]
+    return Description(title if left else f"Nothing is left of the list {name}", details + warn(*warnings))
 
 
 async def _read_premises(request: RunBatchRequest, engine: PaymentEngine, access: Access) -> Premises:
@@ -131,6 +145,7 @@ RUN_BATCH = Action(
     RunBatchRequest,
     subject=lambda _: "",
     describe=_describe,
+    restate=_describe_rest,
     premises=_read_premises,
     effect=_summarize,
     judge=_judge,

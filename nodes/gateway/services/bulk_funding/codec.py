@@ -14,6 +14,7 @@ from nodes.core.funding.batches import Batch, Progress, Row, is_payout_row_id, n
 from nodes.core.kinds import FUNDING
 from nodes.core.list_limits import COMMAND_ROWS_MAX
 from nodes.core.models import Kind, Transaction
+from nodes.gateway.fields import parse_field
 from nodes.gateway.services.payments.operator_orders import parse_change
 from nodes.rpc.errors import invalid_fields
 
@@ -105,6 +106,8 @@ def _parse_progress(kind: Kind, message: pb.FundingRow) -> Progress:
 def parse_run(request: pb.RunBatchRequest, currency: str) -> Batch:
     """Like `parse_batch`, but also raise `InvalidArgument` if a row is malformed or lacks its amount."""
     batch = parse_batch(request.batch, currency)
+    if request.name and parse_field("name", request.name, payment_id_from_key) != request.batch.key:
+        raise invalid_fields(("name", "must be the name from which the batch's key is derived"))
     for index, progress in enumerate(batch.rows):
         if progress.error or not 0 < progress.row.amount_minor <= PAYMENT_MAX:
             problem = (

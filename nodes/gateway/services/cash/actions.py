@@ -5,7 +5,7 @@ from functools import partial
 from operator import attrgetter
 
 from interbank.money import format_money
-from interbank.names import format_transaction_id, split_account
+from interbank.names import format_transaction_id
 from interbank.v1 import cash_pb2 as pb
 from interbank.v1 import proposal_pb2
 from nodes.core.models import Transaction
@@ -13,7 +13,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.cash import drawers, hand_ins, rescued
-from nodes.gateway.services.payments.operator_orders import judge_order, name_account
+from nodes.gateway.services.payments.operator_orders import fold_account, judge_order, name_account
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.presentation.declines import explain_decline
@@ -82,6 +82,7 @@ HAND_IN_CASH = Action(
     # A hand-in cancels the account's waiting deposits too, because they may be for the same cash.
     subject=lambda request: name_account(request.account),
     describe=_describe_hand_in,
+    subject_ids=lambda request: [fold_account(request.account)],
     premises=_read_hand_in_premises,
     effect=attrgetter("previous_id"),
     is_repeat=_is_handed_in,
@@ -122,8 +123,9 @@ async def _describe_resizing(request: pb.ResizeFloatRequest, scope: Scope) -> De
 
 RESIZE_FLOAT = Action(
     pb.ResizeFloatRequest,
-    subject=lambda request: f"the float of {'@'.join(split_account(request.account) or ())}",
+    subject=lambda request: f"the float of {fold_account(request.account)}",
     describe=_describe_resizing,
+    subject_ids=lambda request: [fold_account(request.account)],
     effect=attrgetter("previous_minor", "float_minor"),
     is_repeat=_is_resized,
     judge=judge_order,
@@ -158,6 +160,8 @@ MARK_CASH = Action(
     pb.MarkCashRequest,
     subject=lambda _: "the rescued transactions",
     describe=_describe_marks,
+    restate=_describe_marks,
+    subject_ids=lambda request: request.transaction_ids,
     effect=lambda request: (frozenset(request.transaction_ids), request.is_cash),
     outdates_proposals=lambda _: False,
     is_repeat=_is_marked,

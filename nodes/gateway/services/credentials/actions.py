@@ -18,5 +18,8 @@ async def _describe_key_revocation(request: RevokeUserApiKeyRequest, scope: Scop
 
 
 REVOKE_API_KEY = Action(
-    RevokeUserApiKeyRequest, lambda request: f"the API key {request.id}", _describe_key_revocation
+    RevokeUserApiKeyRequest,
+    lambda request: f"the API key {request.id}",
+    _describe_key_revocation,
+    subject_ids=lambda request: [parse_name(request.user)],
 )

@@ -56,5 +56,8 @@ RESOLVE_IN_DOUBT = Action(
     ResolveInDoubtRequest,
     subject=_name_subject,
     describe=_describe_resolution,
+    subject_ids=lambda request: (
+        format_transaction_id(*it.key) for it in keys_from_request([request.transaction])
+    ),
     effect=lambda request: request.commit,
 )

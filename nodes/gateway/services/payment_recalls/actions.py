@@ -10,6 +10,7 @@ from nodes.gateway.access import Access
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.fields import parse_reason
 from nodes.gateway.services.payment_recalls.answers import check_confirmable, require_no_lost_return
+from nodes.gateway.services.payments.balances import refuse_closed
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Outcome, Scope
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.recall_cases.cases import ALL_BANKS, Case, find_case
@@ -46,6 +47,7 @@ async def _describe(request: pb.ConfirmPaymentRecallRequest, scope: Scope) -> De
     await scope.engine.read(partial(require_no_lost_return, case.recall))
     recall, money = case.recall, partial(format_money, currency=case.recall.currency)
     source, target = f"{recall.payee}@{recall.payee_bank}", f"{recall.payer}@{recall.payer_bank}"
+    await refuse_closed(scope.engine, source, target)
     details = [
         ("Taken from", source),
         *await scope.engine.query(partial(describe_names, recall.payee)),
@@ -79,6 +81,7 @@ CONFIRM_RECALL = Action(
     pb.ConfirmPaymentRecallRequest,
     subject=lambda request: f"the recall {request.recall_id}",
     describe=_describe,
+    subject_ids=lambda request: [request.recall_id],
     premises=_read_premises,
     is_repeat=_is_returned,
     repeat_outdates_proposals=True,

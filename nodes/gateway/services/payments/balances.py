@@ -2,9 +2,10 @@
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 
-from interbank.names import fold_bank
+from interbank.names import fold_bank, split_account
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.funding.top_up import reference_of
@@ -13,7 +14,8 @@ from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.rejections import rejection_error
-from nodes.rpc.errors import RETRY_AFTER_S, NotFound, Unavailable
+from nodes.presentation.cautions import explain_closure
+from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, RpcError, Unavailable
 
 _SHARE_OF_DEADLINE = 0.8
 
@@ -51,6 +53,22 @@ async def read_accounts(
     if bank and not accounts:
         raise NotFound(f"{user} has no account at {bank}")
     return accounts, unavailable
+
+
+async def read_balance(engine: PaymentEngine, account: str) -> payment_pb2.Balance | None:
+    """Return the balance of ``user@BANK``, or None if the account is invalid or its bank does not report it."""
+    if owner := split_account(account):
+        with suppress(RpcError):
+            accounts, _ = await read_accounts(engine, *owner)
+            return accounts[0].balances[0]
+    return None
+
+
+async def refuse_closed(engine: PaymentEngine, *accounts: str) -> None:
+    """Raise `FailedPrecondition` if an account is closed, so that nobody is asked to approve a certain decline."""
+    for account in accounts:
+        if refusal := explain_closure(await read_balance(engine, account)):
+            raise FailedPrecondition(refusal)
 
 
 async def list_banks_of(user: str, state: GatewayState) -> set[str]:

@@ -60,9 +60,14 @@ def parse_order(
     return payment_id
 
 
+def fold_account(account: str) -> str:
+    """Return an account in its canonical spelling, or an empty string if it is invalid."""
+    return "@".join(split_account(account) or ())
+
+
 def name_account(account: str) -> str:
     """Return the `Action.subject` of a request about an account, which may be invalid."""
-    return f"the account {'@'.join(split_account(account) or ())}"
+    return f"the account {fold_account(account)}"
 
 
 def judge_order(

@@ -91,6 +91,7 @@ RESOLVE_DEBITS = Action(
     ResolveDebitsRequest,
     subject=lambda _: "",
     describe=_describe,
+    subject_ids=lambda request: request.entry_ids,
     effect=lambda request: sorted(request.entry_ids),
     premises=_read_premises,
     list_steps=_list_steps,

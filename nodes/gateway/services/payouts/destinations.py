@@ -281,6 +281,7 @@ SET_PAYOUT_DESTINATION = Action(
     pb.SetPayoutDestinationRequest,
     subject=lambda request: f"the IBAN of {fold_user(request.user)}",
     describe=_describe,
+    subject_ids=lambda request: [fold_user(request.user)],
     premises=_read_premises,
     admit=lambda request, scope: reauthenticate(request, scope, is_needed=bool(request.iban)),
     is_repeat=_is_set,

@@ -43,12 +43,11 @@ async def _describe(request: ResolvePayoutsRequest, scope: Scope) -> Description
     # Otherwise, an operator could download the file after the approver has read that nobody has.
     undownloaded = {run.id for run in selection.runs.values() if not run.downloads}
     request.undownloaded_run_ids[:] = sorted({*request.undownloaded_run_ids, *undownloaded})
-    return await _describe_now(request, scope.engine)
+    return await _describe_now(request, scope)
 
 
-async def _describe_now(request: ResolvePayoutsRequest, engine: PaymentEngine) -> Description:
-    settings = await engine.read(lambda state: state.store.registry.newest_banks())
-    currency = settings.currency if settings else ""
+async def _describe_now(request: ResolvePayoutsRequest, scope: Scope) -> Description:
+    engine, currency = scope.engine, scope.access.currency
     selection = await engine.read(partial(select_payouts, request))
     selection.require_possible()
     if not (left := selection.left):
@@ -246,6 +245,7 @@ RESOLVE_PAYOUTS = Action(
     describe=_describe,
     effect=lambda request: (request.run_id, sorted(request.payout_ids)),
     restate=_describe_now,
+    subject_ids=lambda request: [request.run_id],
     premises=_read_premises,
     list_steps=_list_steps,
 )

@@ -122,7 +122,7 @@ class Action[Request: Message]:
     """What the gate needs to know about one RPC. Every function may raise `RpcError` to refuse the request.
 
     The functions receive the copy of an operator's request that a proposal stores, with the operator as ``actor``.
-    ``admit``, ``is_repeat`` and ``describe`` may normalize that copy, and must remove any password from it.
+    ``admit``, ``is_repeat``, ``describe`` and ``restate`` may normalize that copy, and must remove any password.
     """
 
     request_type: type[Request]
@@ -130,11 +130,14 @@ class Action[Request: Message]:
     """Names what a request changes, such as "the user bob", or is empty. The request may be invalid."""
     describe: Callable[[Request, Scope], Awaitable[Description]]
     """Refuses whatever the RPC would refuse, before another operator is asked, and describes the rest."""
-    restate: Callable[[Request, PaymentEngine], Awaitable[Description]] | None = None
+    restate: Callable[[Request, Scope], Awaitable[Description]] | None = None
     """Describes what is left of a waiting request, if other calls can do a part of it. A refusal cancels it.
 
-    The approver may have read an earlier description, so what is left must never grow.
+    It runs just before the acceptance too, so that an accepted proposal's title is its result. The approver may
+    have read an earlier description, so what is left must never grow. The scope's call may be anybody's.
     """
+    subject_ids: Callable[[Request], Iterable[str]] = lambda _: ()
+    """Returns the users, accounts and records on whose pages a proposal appears (``ListProposalsRequest``)."""
     effect: Callable[[Request], object] = lambda _: None
     """Two proposals with the same subject and an equal effect are shown as possible duplicates."""
     outdates_proposals: Callable[[Request], bool] = lambda _: True
@@ -148,7 +151,7 @@ class Action[Request: Message]:
     leaves_out_changed: bool = False
     """Whether a changed premise leaves out one row of a list, and does not cancel the proposal.
 
-    The RPC and ``list_steps`` must then compare each row's premises with `shown_premises`.
+    The RPC, ``restate`` and ``list_steps`` must then compare each row's premises with `shown_premises`.
     """
 
     explain_removed: Callable[[Request], str] = lambda _: ""

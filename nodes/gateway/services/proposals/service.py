@@ -198,10 +198,19 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         """Make a waiting proposal show what is left of it. Raises `RpcError` if that is unknown."""
         if not (held.is_waiting and held.action.restate):
             return
+
+        async def list_others() -> dict[str, Message]:
+            return {key: other for key, other in (await self.list_proposed()).items() if key != held.proposal.id}
+
+        # A copy, because another call may accept the proposal meanwhile.
+        request, scope = deepcopy(held.request), Scope(self._engine, self._access, current_call.get(), list_others)
+        token = shown_premises.set(held.premises)
         try:
-            description, refusal = await held.action.restate(held.request, self._engine), ""
+            description, refusal = await held.action.restate(request, scope), ""
         except _REFUSALS as error:
             description, refusal = None, error.brief_message
+        finally:
+            shown_premises.reset(token)
 
         async def record(_: GatewayState) -> None:
             if not held.is_waiting:
@@ -209,9 +218,9 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
             if description is None:
                 self._store.cancel(held, refusal)
                 return
-            before = deepcopy(held.proposal)
+            before, held.request = (deepcopy(held.proposal), held.request), request
             _set_description(held.proposal, description.title, description.details)
-            if held.proposal != before:
+            if (held.proposal, held.request) != before:
                 self._store.update(held, pb.PROPOSAL_STATE_WAITING)
 
         await self._store.query(record)
@@ -272,8 +281,12 @@ class ProposalService(proposal_pb2_grpc.ProposalServiceServicer):
         return held
 
     async def ListProposals(self, request: pb.ListProposalsRequest, context: Context) -> pb.ListProposalsResponse:
-        """Return all proposals, newest first."""
-        proposals = [await self._present(held, current_caller()) for held in await self._store.query(self._list)]
+        """Return all proposals, or those about some subjects, newest first."""
+        proposals = [
+            await self._present(held, current_caller())
+            for held in await self._store.query(self._list)
+            if not request.subject_ids or held.subject_ids.intersection(request.subject_ids)
+        ]
         return pb.ListProposalsResponse(proposals=proposals, second_approver=self._registry.second_approver)
 
     async def GetProposal(self, request: pb.GetProposalRequest, context: Context) -> pb.GetProposalResponse:

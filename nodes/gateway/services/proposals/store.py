@@ -112,6 +112,11 @@ class Held:
         return self.action.subject(self.request)
 
     @cached_property
+    def subject_ids(self) -> frozenset[str]:
+        """The users, accounts and records that the request concerns."""
+        return frozenset(self.action.subject_ids(self.request))
+
+    @cached_property
     def effect(self) -> object:
         """A value that is equal for proposals that may be duplicates of each other."""
         return self.method, self.subject, self.action.effect(self.request)

@@ -94,5 +94,6 @@ SIGN_RECONCILIATION = Action(
     SignReconciliationRequest,
     lambda request: f"the reconciliation of {request.bank} for window {request.window}",
     _describe,
+    subject_ids=lambda request: [f"window {request.window}"],
     premises=_read_premises,
 )

@@ -11,19 +11,22 @@ from interbank.v1.settlement_pb2 import (
     SettleWindowResponse,
 )
 from nodes.core.settlement import Debt, Window
+from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.services.payments.lookup import find_window
 from nodes.gateway.services.proposals.action import DONE, Action, Description, Detail, Outcome, Scope, warn
+from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.settlement.codec import validate_number_and_actor, validate_settlement
 from nodes.gateway.services.settlement.debts import (
     find_closed_window,
     find_due_debt,
-    find_obstacle,
+    list_obstacles,
     name_debt,
     with_settlement,
 )
 from nodes.presentation import cautions
+from nodes.presentation.settlement import can_record_more
 from nodes.rpc.errors import FailedPrecondition
 
 
@@ -38,7 +41,7 @@ async def _describe_closing(request: CloseWindowRequest, scope: Scope) -> Descri
     return Description(f"Close window {window.number}", [("Effect", effect)])
 
 
-async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngine) -> Description:
+async def _describe_settlement(request: SettleWindowRequest, scope: Scope) -> Description:
     """Describe the debts that are still open. Their creditors can confirm some while the proposal waits."""
     validate_settlement(request)
 
@@ -46,17 +49,28 @@ async def _describe_settlement(request: SettleWindowRequest, engine: PaymentEngi
         window = await with_settlement(state, await find_closed_window(state, request.number))
         if window.settled_at_us:
             raise FailedPrecondition(f"window {window.number} is already settled")
-        debts = state.windows.unpaid[window.number].values()
-        details = [*map(_describe_payment, debts)] or [("Debts", "None")]
-        for debt in debts:
-            if obstacle := find_obstacle(state.windows, debt):
-                details += warn(f"The debt of {debt.debtor} to {debt.creditor} stays open, because {obstacle}.")
-        return Description(f"Settle window {window.number}", details + _describe_effect(window, request.reference))
+        obstacles = list_obstacles(state.windows, window.number)
+        due = [debt for debt, obstacle in obstacles.items() if not obstacle]
+        if obstacles and not due:
+            raise FailedPrecondition("; ".join(obstacles.values()))
+        details = [*map(_describe_payment, due)] or [("Debts", "None")]
+        for debt, obstacle in obstacles.items():
+            details += warn(
+                obstacle and f"The debt of {debt.debtor} to {debt.creditor} stays open, because {obstacle}."
+            )
+        title = f"Settle {'' if len(due) == len(obstacles) else 'a part of '}window {window.number}"
+        return Description(title, details + _describe_effect(window, request.reference))
 
-    return await engine.query(describe)
+    return await scope.engine.query(describe)
 
 
-async def _describe_debt(request: SettleDebtRequest, engine: PaymentEngine) -> Description:
+async def _read_obstacles(request: SettleWindowRequest, engine: PaymentEngine, _: Access) -> Premises:
+    """Return which debts are blocked, because the approver reads that those stay open."""
+    obstacles = await engine.query(lambda state: list_obstacles(state.windows, request.number))
+    return {f"what blocks {name_debt(debt)}": bool(obstacle) for debt, obstacle in obstacles.items()}
+
+
+async def _describe_debt(request: SettleDebtRequest, scope: Scope) -> Description:
     validate_settlement(request)
 
     async def describe(state: GatewayState) -> Description:
@@ -66,7 +80,7 @@ async def _describe_debt(request: SettleDebtRequest, engine: PaymentEngine) -> D
         effect = _describe_effect(state.windows.closed[debt.window], request.reference)
         return Description(f"Settle {_name_pair(request)}", [_describe_payment(debt), *effect])
 
-    return await engine.query(describe)
+    return await scope.engine.query(describe)
 
 
 def _describe_payment(debt: Debt) -> Detail:
@@ -102,11 +116,12 @@ async def _is_debt_settled(request: SettleDebtRequest, scope: Scope) -> bool:
 
 def _judge_settlement(response: SettleWindowResponse) -> Outcome:
     if debts := "; ".join(f"{debt.debtor} to {debt.creditor} ({debt.error})" for debt in response.remaining):
-        return proposal_pb2.PROPOSAL_STATE_UNCONFIRMED, f"these debts are not recorded as paid yet: {debts}"
+        state = proposal_pb2.PROPOSAL_STATE_UNCONFIRMED if can_record_more(response) else DONE[0]
+        return state, f"these debts are not recorded as paid yet: {debts}"
     return DONE
 
 
-def _name_window(request: CloseWindowRequest | SettleWindowRequest) -> str:
+def _name_window(request: CloseWindowRequest | SettleWindowRequest | SettleDebtRequest) -> str:
     return f"window {request.number}"
 
 
@@ -114,19 +129,24 @@ def _name_pair(request: SettleDebtRequest) -> str:
     return f"the debt of {request.debtor} to {request.creditor} in window {request.number}"
 
 
-CLOSE_WINDOW = Action(CloseWindowRequest, _name_window, _describe_closing)
+CLOSE_WINDOW = Action(
+    CloseWindowRequest, _name_window, _describe_closing, subject_ids=lambda request: [_name_window(request)]
+)
 SETTLE_WINDOW = Action(
     SettleWindowRequest,
     _name_window,
-    lambda request, scope: _describe_settlement(request, scope.engine),
+    _describe_settlement,
     restate=_describe_settlement,
+    subject_ids=lambda request: [_name_window(request)],
+    premises=_read_obstacles,
     is_repeat=_is_window_settled,
     judge=_judge_settlement,
 )
 SETTLE_DEBT = Action(
     SettleDebtRequest,
     _name_pair,
-    lambda request, scope: _describe_debt(request, scope.engine),
+    _describe_debt,
     restate=_describe_debt,
+    subject_ids=lambda request: [_name_window(request)],
     is_repeat=_is_debt_settled,
 )

@@ -67,6 +67,11 @@ def find_obstacle(windows: Windows, debt: Debt) -> str:
     return ""
 
 
+def list_obstacles(windows: Windows, number: int) -> dict[Debt, str]:
+    """Return the open debts of a window, each with the result of `find_obstacle`."""
+    return {debt: find_obstacle(windows, debt) for debt in windows.unpaid.get(number, {}).values()}
+
+
 async def find_due_debt(state: GatewayState, number: int, debtor: str, creditor: str) -> tuple[Debt, bool]:
     """Return a debt, and whether it is still open. Raises `RpcError` if it is open and cannot be settled yet."""
     debt = await find_debt(state, number, debtor, creditor)
@@ -156,7 +161,7 @@ class Settler:
         async def find_obstacles(state: GatewayState) -> dict[Debt, str] | None:
             if (await with_settlement(state, await find_closed_window(state, number))).settled_at_us:
                 return None
-            return {debt: find_obstacle(state.windows, debt) for debt in state.windows.unpaid[number].values()}
+            return list_obstacles(state.windows, number)
 
         if (reasons := await self._engine.query(find_obstacles)) is None:
             return {}, True

@@ -23,7 +23,7 @@ from nodes.gateway.services.settlement.codec import (
     validate_number_and_actor,
     validate_settlement,
 )
-from nodes.gateway.services.settlement.debts import Settler, read_settlements, with_settlement
+from nodes.gateway.services.settlement.debts import Settler, list_obstacles, read_settlements, with_settlement
 from nodes.gateway.services.settlement.positions import read_positions
 from nodes.gateway.services.settlement.rebilling import find_rebilled
 from nodes.rpc.context import Context, current_caller
@@ -161,6 +161,8 @@ async def _report(state: GatewayState, number: int) -> pb.Window:
     message.debts.extend(map(debt_to_proto, window.debts()))
     rebilled = await find_rebilled(state, window)
     message.rebilled_debts.extend(debt_to_proto(debt) for debt in window.debts() if debt.banks in rebilled)
+    obstacles = list_obstacles(state.windows, window.number).items()
+    message.blocked_debts.extend(debt_to_proto(debt, obstacle) for debt, obstacle in obstacles if obstacle)
     message.settled_debts.extend(map(debt_to_proto, settled))
     for debt, decision in (await read_settlements(state, settled)).items():
         message.settlements.append(settlement_to_proto(debt, decision))

@@ -74,10 +74,6 @@ _ERASURE = (
     "The user's password and passkeys are erased, the user's API keys, webhook endpoints and granted mandates"
     " are revoked, and the user's open payment requests are cancelled. This cannot be undone."
 )
-_DEPARTURE = (
-    "The accounts are closed, and the login is disabled. This cannot be undone. The next payout run for members"
-    " pays the money, and the name is erased 30 days after that."
-)
 _MAIL_OFF = "Turned off until a proposal restores them, because a thief may hold the mailbox too."
 _LOGIN_BY_MAIL = (
     "This user has used a mailed link, and a mailbox must not open a stall or a cash desk. The user's password and"
@@ -462,6 +458,8 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
     was_begun = bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not use.begun)
     parse_destination(request, scope.access)
     [destination] = await scope.engine.query(partial(leavers.describe_destinations, [request]))
+    is_float = claims.is_cashier(user)
+    effect = cautions.describe_departure(is_float=is_float, has_money=any(amounts.values()))
     details = [
         ("User", name),
         *await scope.engine.query(partial(_describe_member, name)),
@@ -469,8 +467,8 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
             ("Withdrawal", f"{format_money(minor, currency)} from {name}@{bank}")
             for bank, minor in amounts.items()
         ),
-        *([] if claims.is_cashier(user) and not request.iban else [PersonalDetail(("Paid to", destination))]),
-        ("Effect", f"{_DEPARTURE} If a balance or the IBAN changes before you accept, nothing happens."),
+        *([] if is_float else [PersonalDetail(("Paid to", destination))]),
+        ("Effect", f"{effect} If a balance or the IBAN changes before you accept, nothing happens."),
         ("Reason", parse_reason(request.reason)),
         *warn("An earlier departure may already have withdrawn money, which stays owed." if was_begun else ""),
         *warn(leavers.describe_replaced(await scope.engine.query(partial(leavers.find_replaced, [request])))),
@@ -485,12 +483,20 @@ async def _describe_offboarding(request: pb.OffboardUserRequest, scope: Scope) -
 
 
 async def _describe_departures(request: pb.OffboardUsersRequest, scope: Scope) -> Description:
-    requests = leavers.split(request)
-    await leavers.check_members(requests, scope.engine, scope.access)
-    total = format_money(_sum_balances(request), scope.access.currency)
+    await leavers.check_members(leavers.split(request), scope.engine, scope.access)
+    return await _describe_remaining_departures(request, scope)
+
+
+async def _describe_remaining_departures(request: pb.OffboardUsersRequest, scope: Scope) -> Description:
+    pairs = zip(leavers.split(request), await leavers.list_steps(request, scope.engine, 0), strict=True)
+    if not (left := [(own, step) for own, step in pairs if step.state == proposal_pb2.STEP_STATE_LEFT]):
+        raise FailedPrecondition("every member of the list has changed, or has already left")
+    requests, total_minor = [own for own, _ in left], sum(step.amount_minor for _, step in left)
+    total = format_money(total_minor, scope.access.currency)
+    effect = cautions.describe_departure(is_float=False, has_money=total_minor > 0)
     details = [
         ("Members", "The steps list every member with her balance and her IBAN."),
-        ("Effect", f"{_DEPARTURE} {_LEFT_OUT}"),
+        ("Effect", f"{effect} {_LEFT_OUT}"),
         ("Reason", parse_reason(request.reason)),
     ]
     details += warn(*await leavers.warn_of_list(requests, scope.engine))
@@ -528,6 +534,10 @@ def _name_user(request: KeyedRequest) -> str:
     return f"the user {fold_user(request.name)}"
 
 
+def _list_user(request: KeyedRequest) -> list[str]:
+    return [fold_user(request.name)]
+
+
 async def _list_steps(request: KeyedRequest, engine: PaymentEngine, _: int) -> list[proposal_pb2.ProposalStep]:
     return await engine.query(partial(list_task_steps, request))
 
@@ -544,6 +554,7 @@ ADD_USER = Action(
     pb.AddUserRequest,
     subject=_name_user,
     describe=_describe_new_user,
+    subject_ids=_list_user,
     premises=premises.of_grant,
     effect=lambda request: (request.role, bool(request.merchant.name), request.float_minor),
     is_repeat=_is_repeat,
@@ -554,6 +565,7 @@ CHANGE_USER = Action(
     pb.ChangeUserRequest,
     subject=_name_user,
     describe=_describe_user_change,
+    subject_ids=_list_user,
     explain_removed=_explain_paid_minor,
     premises=premises.of_grant,
     effect=lambda request: (
@@ -568,16 +580,19 @@ SECURE_USER = Action(
     pb.SecureUserRequest,
     subject=_name_user,
     describe=_lock_and_describe,
+    subject_ids=_list_user,
     premises=premises.of_securing,
     effect=attrgetter("invite"),
     admit=lambda request, scope: reauthenticate(request, scope, is_needed=request.invite),
     is_repeat=_is_repeat,
     list_steps=_list_steps,
+    annotate=lambda request: proposal_pb2.Proposal(locked_user=fold_user(request.name)),
 )
 OFFBOARD_USER = Action(
     pb.OffboardUserRequest,
     subject=_name_user,
     describe=_describe_offboarding,
+    subject_ids=_list_user,
     premises=lambda request, engine, _: engine.query(partial(premises.load_departure, request)),
     effect=lambda request: sum(balance.amount_minor for balance in request.balances),
     admit=_admit_leaving,
@@ -588,6 +603,8 @@ OFFBOARD_USERS = Action(
     pb.OffboardUsersRequest,
     subject=lambda _: "a list of leavers",
     describe=_describe_departures,
+    restate=_describe_remaining_departures,
+    subject_ids=lambda request: (fold_user(leaver.name) for leaver in request.leavers),
     premises=leavers.read_premises,
     leaves_out_changed=True,
     effect=lambda request: (len(request.leavers), _sum_balances(request)),
@@ -598,5 +615,8 @@ OFFBOARD_USERS = Action(
     list_steps=leavers.list_steps,
 )
 REVOKE_MANDATE = Action(
-    pb.RevokeUserMandateRequest, lambda request: f"the mandate {request.mandate_id}", _describe_mandate_revocation
+    pb.RevokeUserMandateRequest,
+    lambda request: f"the mandate {request.mandate_id}",
+    _describe_mandate_revocation,
+    subject_ids=lambda request: [fold_user(request.user)],
 )

@@ -6,6 +6,7 @@ from functools import partial
 
 from interbank.v1 import admin_pb2 as pb
 from interbank.v1.proposal_pb2 import STEP_STATE_DECLINED, STEP_STATE_DONE, STEP_STATE_LEFT, ProposalStep
+from nodes.core.funding.batches import shorten
 from nodes.gateway.access import Access
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
@@ -20,14 +21,36 @@ from nodes.storage.copy import pages
 
 
 async def _describe(request: pb.ImportUsersRequest, scope: Scope) -> Description:
-    verdicts = await Importer(request, scope.call.authenticated_caller, scope.engine, scope.access).require_valid()
+    importer = Importer(request, scope.call.authenticated_caller, scope.engine, scope.access)
+    return await _describe_plan(request, await importer.require_valid(), scope)
+
+
+async def _describe_rest(request: pb.ImportUsersRequest, scope: Scope) -> Description:
+    importer = Importer(request, scope.call.authenticated_caller, scope.engine, scope.access, is_proposed=True)
+    return await _describe_plan(request, await importer.preview(), scope)
+
+
+async def _describe_plan(
+    request: pb.ImportUsersRequest, verdicts: Sequence[pb.ImportVerdict], scope: Scope
+) -> Description:
+    """Store the verdicts in the request, which then does no more than they say, and describe them."""
     for member, verdict in zip(request.members, verdicts, strict=True):
         member.proposed.CopyFrom(verdict)
     summary = summarize_import(request.members, verdicts, scope.access.currency)
     if not summary.has_effect:
         raise FailedPrecondition("all members in this file already exist, so there is nothing to import")
     details = [*summary.details, ("Reason", parse_reason(request.reason)), *warn(*summary.warnings)]
+    others = [it for it in (await scope.list_proposed()).values() if isinstance(it, pb.ImportUsersRequest)]
+    if shared := sorted(_list_new(request) & set().union(*map(_list_new, others))):
+        details += warn(
+            f"Another proposal also adds {len(shared):,} of these members: {shorten(shared)}. Only the list that"
+            " is accepted first adds them, and creates their opening balances."
+        )
     return Description(summary.title, details)
+
+
+def _list_new(request: pb.ImportUsersRequest) -> set[str]:
+    return {member.name for member in request.members if member.proposed.outcome == pb.IMPORT_OUTCOME_ADDED}
 
 
 async def _read_premises(_: pb.ImportUsersRequest, __: PaymentEngine, access: Access) -> Premises:
@@ -70,6 +93,7 @@ IMPORT_USERS = Action(
     pb.ImportUsersRequest,
     subject=lambda _: "a list of new members",
     describe=_describe,
+    restate=_describe_rest,
     premises=_read_premises,
     effect=lambda request: frozenset(member.name for member in request.members),
     outdates_proposals=lambda _: False,

@@ -62,7 +62,10 @@ _Verdict = pb.ImportVerdict
 
 
 class Importer:
-    """One call's list of members. The constructor normalizes the request, or raises `RpcError`."""
+    """One call's list of members. The constructor normalizes the request, or raises `RpcError`.
+
+    If the list ``is_proposed``, it does no more to a member than her field ``proposed`` says.
+    """
 
     def __init__(
         self,
@@ -70,9 +73,11 @@ class Importer:
         caller: Caller,
         engine: PaymentEngine,
         access: Access,
+        *,
+        is_proposed: bool = False,
     ) -> None:
         self._members, self._renew, self._engine, self._access = request.members, request.renew, engine, access
-        self._caller = caller
+        self._caller, self._is_proposed = caller, is_proposed
         # Without pauses, each of the many events that make up a payment would wait for another page.
         self._query_page = engine.query_as("import")
         self._own_ledgers, self._owners, self._closed = set[str](), set[str](), set[str]()
@@ -200,7 +205,7 @@ class Importer:
                 verdicts.append(_Verdict(outcome=pb.IMPORT_OUTCOME_ADDED, is_mailed=is_mailed))
             except RegistryError as error:
                 verdicts.append(_refuse(str(error)))
-        return verdicts, users
+        return [*map(_limit_to_proposal, page, verdicts, strict=True)] if self._is_proposed else verdicts, users
 
     def _check_account(self, member: _Member) -> None:
         if member.bank not in (banks := self._access.registry.banks):
@@ -249,13 +254,6 @@ class Importer:
         caller, registry, changed = self._caller, self._access.registry, list[tuple[User | None, User]]()
         names, contacts, languages = {}, {}, {}
         for member, verdict in zip(page, verdicts, strict=True):
-            # An address is a credential, so an existing member gets only one of which the approver was warned.
-            # She gets it only once, or finishing an interrupted import would restore one that was removed since.
-            is_approved = (
-                member.proposed.gets_contact and member.proposed.contact_version == verdict.contact_version
-            )
-            if caller.approver and verdict.gets_contact and not is_approved:
-                verdict.CopyFrom(_refuse(f"{member.name} has been added or changed since the proposal"))
             if verdict.outcome not in _INVITING and not verdict.gets_contact:
                 continue
             old = users.get(member.name)
@@ -281,6 +279,13 @@ class Importer:
         return verdicts
 
 
+def mark_forestalled(members: Sequence[_Member], verdicts: Sequence[_Verdict]) -> None:
+    """Report the members whom a proposal was to add, and whom another import added while both were running."""
+    for member, verdict in zip(members, verdicts, strict=True):
+        if member.proposed.outcome == pb.IMPORT_OUTCOME_ADDED != verdict.outcome:
+            verdict.CopyFrom(_refuse(f"{member.name} has been added since the proposal"))
+
+
 async def explain_refusal(member: _Member, state: GatewayState) -> str:
     """Return why a bank has refused to open a member's account with the row's balance, or an empty string."""
     return await openings.explain_refusal(member.name, UserAccount(member.bank, member.opening_minor), state)
@@ -300,6 +305,15 @@ def _mailbox_of(member: _Member) -> str:
 
 def _create(member: _Member, actor: str) -> User:
     return new_user(DeclaredUser(member.name, Role.CUSTOMER, "", {member.bank: member.opening_minor}), "", actor)
+
+
+def _limit_to_proposal(member: _Member, verdict: _Verdict) -> _Verdict:
+    # An address is a credential, so an existing member gets only one of which the approver was warned.
+    # She gets it only once, or finishing an interrupted import would restore one that was removed since.
+    is_approved = member.proposed.gets_contact and member.proposed.contact_version == verdict.contact_version
+    if member.proposed.error or (verdict.gets_contact and not is_approved):
+        return _refuse(f"{member.name} has been added or changed since the proposal")
+    return verdict
 
 
 def _refuse(error: str) -> _Verdict:

@@ -79,6 +79,8 @@ async def explain_exclusion(
         user = (await state.store.registry.load_users([request.name])).get(request.name)
         if refusal := refuse_non_member(request.name, user):
             return refusal
+        if shown and user and tasks.has_left(user):  # Another list had her too.
+            return f"{user.name} has already left"
     return explain_change(shown, await load_departure(request, state)) if shown else ""
 
 

@@ -126,10 +126,15 @@ class AdminService(admin_pb2_grpc.AdminServiceServicer):
     async def ImportUsers(self, request: pb.ImportUsersRequest, context: Context) -> pb.ImportUsersResponse:
         """Add many members, and return what has happened to each."""
         caller, why = current_caller(), parse_why(request)
-        importer = importing.Importer(request, caller, self._engine, self._access)
+        importer = importing.Importer(
+            request, caller, self._engine, self._access, is_proposed=bool(caller.approver)
+        )
         if caller.principal and not caller.approver:  # `describe` has checked a proposal.
             await importer.require_valid()
-        return pb.ImportUsersResponse(verdicts=await importer.run(why))
+        verdicts = await importer.run(why)
+        if (approval := current_approval.get()) and not approval.is_finishing:
+            importing.mark_forestalled(request.members, verdicts)
+        return pb.ImportUsersResponse(verdicts=verdicts)
 
     async def ListUserMandates(
         self, request: pb.ListUserMandatesRequest, context: Context

@@ -81,12 +81,17 @@ async def load_subject(request: KeyedRequest, state: GatewayState) -> tuple[User
 
 
 async def check_balances(request: pb.OffboardUserRequest, engine: PaymentEngine) -> None:
-    """Raise `RpcError` unless the withdrawals that are left would empty all of the user's open accounts."""
+    """Raise `RpcError` unless the withdrawals that are left would empty all of the user's open accounts.
+
+    A cashier's request must not have an IBAN either.
+    """
     amounts = codec.balances_from_proto(request.balances)
     user, use = await engine.query(partial(load_subject, request))
     assert use.fingerprint is not None
     banks = [account.bank for account in user.accounts if engine.banks.is_allowed(account.bank)]
     check_field("balances", amounts.keys() <= {*banks}, f"must be at the banks of {user.name}")
+    is_new_float = is_cashier(user) and not (use.begun or use.earlier)
+    check_field("iban", not (is_new_float and request.iban), "is not needed, because a float is paid to nobody")
     row_ids = {bank: withdrawal_row_id(use.fingerprint, f"{user.name}@{bank}") for bank in banks}
     # The balances come first, because a withdrawal that is still in flight changes both.
     responses = {bank: await read_final_balances(engine, user, bank) for bank in banks}
@@ -102,6 +107,11 @@ async def check_balances(request: pb.OffboardUserRequest, engine: PaymentEngine)
 def is_leaving(user: User) -> bool:
     """Return whether a user's departure has begun, and has not ended."""
     return bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and user.fingerprint.is_partial)
+
+
+def has_left(user: User) -> bool:
+    """Return whether the last change to a user has completed her departure."""
+    return bool(user.fingerprint and user.fingerprint.task is Task.OFFBOARD and not user.fingerprint.is_partial)
 
 
 async def read_final_balances(engine: PaymentEngine, user: User, bank: str) -> GetBalancesResponse:

@@ -12,11 +12,13 @@ from interbank.deadlines import deadlines
 from interbank.money import format_amount
 from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
 from interbank.v1.operator_pb2 import TracePaymentRequest
+from interbank.v1.payment_pb2 import Balance
+from nodes.presentation.cautions import explain_closure
 from nodes.web.base.amounts import read_amount
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import page, receipt
-from nodes.web.base.sessions import CurrentSession, requires_role_for
-from nodes.web.base.state import CurrentConsole
+from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
+from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.customers.wallet.payment import reversible_minor
 from nodes.web.staff.members.users import find_user
 
@@ -35,9 +37,8 @@ async def show_form(
     if payment.transaction_id != transaction_id or not rest_minor:
         raise NotFound("this is not the ID of a payment of which anything is left to refund")
     amount = format_amount(rest_minor, payment.currency).replace(",", "")
-    payee, _, bank = payment.payee_account.partition("@")
-    account = ListAccountsRequest(user=payee, bank=bank, page_size=1)
-    listed = await session.call(console, account)
+    balance = await _read_balance(console, session, payment.payee_account)
+    payer_balance = await _read_balance(console, session, payment.payer_account)
     return page(
         request,
         "reversals.html.j2",
@@ -45,10 +46,17 @@ async def show_form(
         amount=amount,
         rest_minor=rest_minor,
         payer=await find_user(console, session, payment.payer_account.partition("@")[0]),
-        payee=await find_user(console, session, payee),
-        balance=next((each for each in listed.accounts if each.account == payment.payee_account), None),
+        payee=await find_user(console, session, payment.payee_account.partition("@")[0]),
+        balance=balance,
+        closure=explain_closure(balance) or explain_closure(payer_balance),
         payment_id=new_payment_id(),
     )
+
+
+async def _read_balance(console: Console, session: Session, account: str) -> Balance | None:
+    user, _, bank = account.partition("@")
+    listed = await session.call(console, ListAccountsRequest(user=user, bank=bank, page_size=1))
+    return next((balance for balance in listed.accounts if balance.account == account), None)
 
 
 class _Order(BaseModel):

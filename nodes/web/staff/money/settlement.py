@@ -19,6 +19,7 @@ from nodes.presentation.settlement import (
     WINDOW_COLUMNS,
     Settlement,
     accounts_to_rows,
+    can_record_more,
     describe_debt,
     report_to_json,
     summary_to_json,
@@ -143,7 +144,10 @@ async def window(
     except Unavailable, DeadlineExceeded:  # The banks must be able to settle without the stalls' figures.
         stalls = None
     report = report_to_json(found.window, found.balances) | {"name": name_window(console.config, found.window)}
-    return page(request, "settlement_window.html.j2", window=report, stalls=stalls)
+    blocked = {(debt.debtor, debt.creditor): debt.error for debt in found.window.blocked_debts}
+    open_debts = (debt for debt in found.window.debts if debt not in found.window.settled_debts)
+    due = [debt for debt in open_debts if (debt.debtor, debt.creditor) not in blocked]
+    return page(request, "settlement_window.html.j2", window=report, stalls=stalls, blocked=blocked, due=due)
 
 
 @router.post("/{number}/close")
@@ -172,7 +176,11 @@ async def settle(
     order = pb.SettleWindowRequest(number=number, reference=reference)
     response = await session.call(console, order, deadlines.settlement_s)
     if remaining := "; ".join(f"{describe_debt(each)}: {each.error}" for each in response.remaining):
+        if not can_record_more(response):
+            return toast(request, f"not settled yet. {remaining}", status=409)
         return toast(request, f"not settled yet; send the form again to record the rest. {remaining}", status=503)
+    if response.replayed and response.window.reference != reference:
+        raise _already_settled("window", response.window.settled_by, response.window.reference)
     return load_page(f"/settlement/{number}")
 
 
@@ -189,5 +197,16 @@ async def settle_debt(
     if not (is_bank_name(debtor) and is_bank_name(creditor)):
         raise FormError("choose the debt that has been paid", "debt")
     order = pb.SettleDebtRequest(number=number, debtor=debtor, creditor=creditor, reference=reference)
-    await session.call(console, order, deadlines.settlement_s)
+    response = await session.call(console, order, deadlines.settlement_s)
+    for earlier in response.window.settlements if response.replayed else ():
+        if (earlier.debtor, earlier.creditor) == (debtor, creditor) and earlier.reference != reference:
+            raise _already_settled("debt", earlier.settled_by, earlier.reference)
     return load_page(f"/settlement/{number}")
+
+
+def _already_settled(noun: str, actor: str, reference: str) -> FormError:
+    return FormError(
+        f"{actor} had already settled this {noun}, with the reference “{reference}”. Your reference was not"
+        " recorded. Reload the page to see the window as it is now",
+        "reference",
+    )

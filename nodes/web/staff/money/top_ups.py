@@ -187,7 +187,7 @@ async def _run_batch(request: Request, console: Console, session: Session) -> Re
     question = {"listed": listed, "rows_are_new": batch.rows_are_new, "may_repeat": may_repeat}
     if errors := [(result.row.line, result.error) for result in results if result.error]:
         return page(request, "top_ups_list.html.j2", 400, errors=errors, **question, **upload.context())
-    order = funding_pb2.RunBatchRequest(batch=batch)
+    order = funding_pb2.RunBatchRequest(batch=batch, name=name)
     del order.batch.rows[:]
     order.batch.rows.extend(result.row for result in results if result.row.amount_minor)
     order.whole_balance_accounts.extend(row.account for row in file.rows if not row.amount_minor)

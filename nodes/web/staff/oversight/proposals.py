@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from fastapi import APIRouter, Path, Query, Request, Response
 
-from interbank import NotFound, PaymentView
+from interbank import NotFound, OutcomeUnknown, PaymentView, Unavailable
 from interbank.deadlines import deadlines
 from interbank.v1 import operator_pb2, payout_pb2
 from interbank.v1 import proposal_pb2 as pb
@@ -96,6 +96,17 @@ async def list_proposals(request: Request, console: CurrentConsole, session: Cur
     return page(request, "proposals.html.j2", listed=proposals, waiting_proposals=waiting, link=_link)
 
 
+@router.get("/about")
+async def list_open_proposals(
+    request: Request, console: CurrentConsole, session: CurrentSession, subject: Annotated[list[str], Query()]
+) -> Response:
+    """Return the notices with which a subject's page shows its open proposals. That page works without them."""
+    proposals: Sequence[pb.Proposal] = ()
+    with suppress(Unavailable, OutcomeUnknown):
+        proposals = (await session.call(console, pb.ListProposalsRequest(subject_ids=subject))).proposals
+    return page(request, "proposals_about.html.j2", proposals=[*filter(_is_open, proposals)], link=_link)
+
+
 @router.get("/{proposal_id}")
 async def show_proposal(
     request: Request,
@@ -121,7 +132,8 @@ async def show_proposal(
     if proposal:
         context |= await _read_run(console, session, proposal)
     # Replacing a lost phone locks the member out before any decision.
-    invited = await find_user(console, session, name) if proposal and (name := proposal.invited_user) else None
+    name = proposal and (proposal.locked_user or proposal.invited_user)
+    invited = await find_user(console, session, name) if name else None
     groups = group_steps(proposal.steps, is_ranked=bool(proposal.payout_run_id)) if proposal else []
     status = 200 if proposal else 404
     return page(

@@ -33,3 +33,9 @@ def test_no_two_reasons_read_the_same(word):
 def test_a_reason_from_a_later_release_is_still_shown():
     assert "99" in describe_reason("decline_reason_99")
     assert "99" in explain_decline(99)
+
+
+@pytest.mark.parametrize("reason", [Reason.ACCOUNT_FROZEN, Reason.PAYEE_CANNOT_RECEIVE, Reason.INSUFFICIENT_FUNDS])
+def test_a_decline_makes_no_claim_about_the_present_state_of_an_account(reason):
+    for text in explain_decline(reason), describe_reason(reason.name.lower()):
+        assert not {"is", "has", "cannot"} & set(text.split())

@@ -387,9 +387,14 @@ SKIPS = {
     ),
     "a new year without a restart": ([daily("2026-12-31", 250), daily(4, 251)], None),
     "a weekday without numbers": ([daily(4), daily(6)], (PERHAPS, "2027-01-05", "2027-01-05")),
-    "a report in place of a statement": (
-        [daily(4, 70), daily(5), daily(6, 72)],
-        (PERHAPS, "2027-01-05", "2027-01-05"),
+    "a report in place of a statement": ([daily(4, 70), daily(5), daily(6, 72)], None),
+    "a download that overlaps a statement": (
+        [daily(4, 1), daily(5, opening_date="2027-01-03"), daily(6, 3)],
+        None,
+    ),
+    "a report in place of one of two statements": (
+        [daily(4, 70), daily(5), daily(7, 73)],
+        (PERHAPS, "2027-01-06", "2027-01-06"),
     ),
     "the numbers of the calendar's days": ([daily(8, 8), daily(11, 11)], (PERHAPS, "2027-01-09", "2027-01-10")),
     "a counter for many accounts": ([daily(8, 70), daily(11, 900)], (PERHAPS, "2027-01-09", "2027-01-10")),

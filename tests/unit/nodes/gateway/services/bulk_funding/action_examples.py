@@ -1,7 +1,7 @@
 """See `tests.support.gateway.action_examples`."""
 
 from interbank.v1.payment_pb2 import TRANSACTION_KIND_WITHDRAWAL
-from tests.support.gateway.action_examples import Example
+from tests.support.gateway.action_examples import Example, Refused
 from tests.support.gateway.desk import DEPOSIT
 
 EXAMPLES = {
@@ -23,6 +23,7 @@ EXAMPLES = {
             "batch.rows.reason": "another",
             "batch.rows.row_id": "r1",
             "whole_balance_accounts": ["bob@HDFC"],
+            "name": Refused("not the name of this key"),
         },
     ),
 }

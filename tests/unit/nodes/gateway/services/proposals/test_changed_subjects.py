@@ -14,7 +14,7 @@ from google.protobuf.json_format import ParseDict
 from google.protobuf.message_factory import GetMessageClass
 from msgspec.structs import replace
 
-from interbank.names import format_transaction_id
+from interbank.names import format_transaction_id, payment_id_from_key
 from interbank.v1 import bank_pb2, bank_statement_pb2
 from interbank.v1 import proposal_pb2 as pb
 from nodes.bank.batch import open_accounts
@@ -30,6 +30,8 @@ from nodes.core.roles import Role
 from nodes.core.totals import Flow
 from nodes.gateway.services.proposals.gate import may_need_approval
 from nodes.gateway.services.settlement.debts import Settler
+from nodes.presentation.settlement import can_record_more
+from nodes.rpc.errors import FailedPrecondition, InvalidArgument
 from nodes.storage.gateway_tables import delete_payouts, save_bank_transfers, save_payouts
 from tests.support.gateway.action_examples import load_examples
 from tests.support.gateway.bank_statements import IBAN as REAL_IBAN
@@ -498,6 +500,113 @@ async def test_settling_one_debt_leaves_the_proposal_for_another_waiting(stage):
     await stage.accept(await stage.propose("SettleDebt", **DEBT))
     assert (await stage.open(other)).state == pb.PROPOSAL_STATE_WAITING
     assert (await stage.desk.call(stage.desk.dave, "SettleDebt", **DEBT)).replayed
+
+
+async def owe_for_two_windows(stage, **second):
+    """ICICI owes HDFC money for the windows 1 and 2. ``second`` are other banks' flows in window 2."""
+    await LedgerConnection("ICICI", stage.folder).connect(stage.gateway)
+    for number, others in (1, {}), (2, second):
+        stage.gateway.engine.coordinator.totals.flows.update(
+            ICICI={"HDFC": Flow("INR", number, 5 * number)}, **others
+        )
+        await stage.run("CloseWindow", number=number, actor="root")
+
+
+async def test_a_window_whose_debts_all_wait_for_earlier_ones_is_refused_at_once(stage):
+    await owe_for_two_windows(stage)
+    with pytest.raises(FailedPrecondition, match="window 1"):
+        await stage.desk.call(stage.desk.dave, "SettleWindow", number=2, reference="wire")
+    response = await stage.run("SettleWindow", number=2, reference="wire", actor="root")
+    assert (len(response.window.blocked_debts), can_record_more(response)) == (1, False)
+
+
+@pytest.mark.parametrize("is_unblocked", [False, True])
+async def test_a_debt_that_the_approver_has_seen_as_blocked_stays_open(stage, is_unblocked):
+    await LedgerConnection("SBI", stage.folder).connect(stage.gateway)
+    await owe_for_two_windows(stage, SBI={"HDFC": Flow("INR", 1, 7)})
+    proposal = await stage.propose("SettleWindow", number=2, reference="wire")
+    assert ["SBI" in it.text for it in proposal.details if it.label == "Debt"] == [True]
+    if is_unblocked:
+        await confirm_as_creditor(stage)
+    ended = await stage.accept(proposal)
+    assert ended.state == (pb.PROPOSAL_STATE_CANCELLED if is_unblocked else pb.PROPOSAL_STATE_DONE)
+    settled = (await stage.run("GetWindow", number=2)).window.settled_debts
+    assert [debt.debtor for debt in settled] == ([] if is_unblocked else ["SBI"])
+
+
+async def close_account(stage):
+    [balance] = (await stage.bank.get_balances("bob")).balances
+    await stage.move(Kind.WITHDRAWAL, balance.posted_minor)
+    await stage.move(Kind.CLOSE)
+
+
+@pytest.mark.parametrize("propose", [propose_reversal, propose_assignment, of("ChangeAccount", **DEPOSIT)])
+async def test_nobody_is_asked_to_approve_moving_money_in_a_closed_account(stage, propose):
+    async def close_and_call(method, **fields):
+        await close_account(stage)
+        await stage.desk.call(stage.desk.dave, method, **fields)
+
+    stage.propose = close_and_call
+    with pytest.raises(FailedPrecondition, match="bob@HDFC is closed"):
+        await propose(stage)
+    assert await stage.desk.states() == []
+
+
+async def test_a_cashier_leaves_without_an_iban_and_without_the_promise_of_a_payout(stage):
+    await become_cashier(stage)
+    with pytest.raises(InvalidArgument, match="iban"):
+        await stage.desk.call(stage.desk.dave, "OffboardUser", **BOB, iban=IBAN, holder="Bob", **KEYED)
+    details = str((await stage.propose("OffboardUser", **BOB, **KEYED)).details)
+    assert (IBAN in details, "payout" in details) == (False, False)
+
+
+async def test_a_proposal_names_the_user_whom_it_has_already_locked_out(stage):
+    proposal = await stage.propose("SecureUser", name="Bob", invite=True, **KEYED)
+    assert (proposal.locked_user, (await stage.gateway.users())["bob"].is_disabled) == ("bob", True)
+
+
+async def test_a_list_of_deposits_has_its_name_and_records_only_the_rows_that_it_has_moved(stage):
+    rows = [{"account": f"{name}@HDFC", "amount_minor": 500, "reason": "why"} for name in ("bob", "alice")]
+    await stage.gateway.change("alice", accounts=[{"bank": "HDFC"}])
+    stage.gateway.engine.coordinator.opening.clear()
+    batch = {"kind": Kind.DEPOSIT, "key": payment_id_from_key("May allowance")}
+    proposals = [
+        await stage.propose("RunBatch", batch=batch | {"rows": it}, name="May allowance")
+        for it in (rows[:1], rows)
+    ]
+    assert ("10.00" in proposals[1].title, "May allowance" in str(proposals[1].details)) == (True, True)
+    titles = [(await stage.accept(proposal)).title for proposal in proposals]
+    assert titles == [f"Deposit ₹5.00 into {name}@HDFC: why" for name in ("bob", "alice")]
+    assert stage.bank.gains() == [500, 500]
+
+
+async def test_a_list_of_leavers_does_not_count_a_member_whom_another_list_has_let_leave(stage):
+    await stage.gateway.add("amy", accounts=[{"bank": "HDFC"}])
+    await open_accounts(stage.bank.state, {"amy": OPENING_MINOR}, "INR", now_us=1)
+    stage.bank.users = {"amy", "bob"}
+    await stage.bank.connect(stage.gateway)
+    first = await stage.propose("OffboardUsers", leavers=[BOB], **KEYED)
+    both = [BOB, BOB | {"name": "amy"}]
+    second = await stage.propose("OffboardUsers", leavers=both, **KEYED | {"idempotency_key": "other"})
+    assert (await stage.accept(first)).title == (await stage.accept(second)).title != second.title
+
+
+@pytest.mark.parametrize(
+    ("propose", "subject"),
+    [
+        (propose_reversal, lambda stage: format_transaction_id(*stage.paid.key)),
+        (propose_recall, lambda stage: stage.recall_id),
+        (propose_assignment, lambda stage: stage.transfer_id),
+        (of("ChangeAccount", **DEPOSIT | {"account": "Bob@hdfc"}), lambda _: "bob@HDFC"),
+        (of("OffboardUsers", leavers=[BOB], **KEYED), lambda _: "bob"),
+        (of("CloseWindow", number=1), lambda _: "window 1"),
+    ],
+)
+async def test_a_proposal_is_listed_for_its_subject_and_for_no_other(stage, propose, subject):
+    proposal = await propose(stage)
+    for subjects, expected in (["eve", subject(stage)], [proposal.id]), (["eve"], []):
+        listed = await stage.desk.call(stage.desk.olga, "ListProposals", subject_ids=subjects)
+        assert [it.id for it in listed.proposals] == expected
 
 
 async def test_sending_the_form_again_replaces_an_outdated_proposal(stage):

@@ -282,7 +282,7 @@ async def test_a_decline_is_reported_as_a_refusal(desk):
         await desk.propose("ChangeAccount", **DEPOSIT), VoteKind.NO, Reason.ACCOUNT_CLOSED
     )
     assert proposal.state == pb.PROPOSAL_STATE_REFUSED
-    assert proposal.explanation == "the transaction was declined (the account is closed)"
+    assert proposal.explanation == "the transaction was declined (the account was closed)"
 
 
 async def test_after_a_restart_the_same_request_gets_its_outcome_and_no_other_does(desk):

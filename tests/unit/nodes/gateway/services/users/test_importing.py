@@ -42,7 +42,8 @@ async def test_the_approver_sees_the_new_money_and_each_member_and_the_audit_log
     proposal = await desk.propose("ImportUsers", members=members, **AS_DAVE)
     ann, _, bob, _ = await steps_of(desk, proposal)
     assert (ann.name, ann.note, ann.amount_minor, bob.note) == ("Ann Quill", "ann@x.org", 700, "quill@x.org")
-    [warning] = warnings_of(proposal)
+    overlap, warning = warnings_of(proposal)
+    assert "cy" in overlap
     assert ("12.00" in proposal.title, "bob" in warning, "ann" in await desk.gateway.users()) == (
         True,
         True,
@@ -94,6 +95,29 @@ async def test_the_approver_is_warned_of_an_address_that_another_row_or_user_has
         await desk.propose("ImportUsers", members=[ANN, BEN | {"contact": contact}], **AS_DAVE)
     )
     assert "ben" in warning
+
+
+async def test_the_second_of_two_overlapping_lists_warns_and_records_only_what_it_adds(desk):
+    first = await desk.propose("ImportUsers", members=[ANN], **AS_DAVE)
+    second = await desk.propose("ImportUsers", members=[ANN, BEN], **AS_DAVE)
+    assert ("12.00" in second.title, "ann" in warnings_of(second)[0]) == (True, True)
+    done = [await accept(desk, proposal) for proposal in (first, second)]
+    assert [(it.state, it.explanation) for it in done] == [(pb.PROPOSAL_STATE_DONE, "")] * 2
+    assert [it.title for it in done] == [f"Import 1 new member, and create ₹{it}.00" for it in (7, 5)]
+    assert "ann" in warnings_of(done[1])[0]
+    await desk.restart()
+    steps = [(step.amount_minor, step.state == pb.STEP_STATE_DONE) for step in await steps_of(desk, second)]
+    assert steps == [(0, False), (500, True)]
+
+
+async def test_a_list_that_another_import_overtakes_while_it_runs_reports_those_rows(desk, monkeypatch):
+    async def run_late(self, why):
+        await desk.gateway.add("ben", accounts=[{"bank": "HDFC", "opening_minor": 500}])
+        return await run(self, why)
+
+    proposal, run = await desk.propose("ImportUsers", members=[ANN, BEN], **AS_DAVE), importing.Importer.run
+    monkeypatch.setattr(importing.Importer, "run", run_late)
+    assert (await accept(desk, proposal)).explanation.startswith("1 of the rows")
 
 
 async def test_a_member_who_was_added_after_the_proposal_gets_no_address_from_it(desk):
