@@ -24,6 +24,7 @@ from interbank.names import Identity, PeerKind, split_address
 from interbank.sanitize import escape_unprintable
 from interbank.tls import Tls, TlsFiles, dial
 from interbank.v1 import operator_pb2, operator_pb2_grpc
+from nodes.common.call_failures import explain_failure
 from nodes.common.tasks import cancel_all
 from nodes.control.client import Message
 from nodes.core.process_names import WEB
@@ -110,7 +111,7 @@ class _GrpcProbe(HealthProbe):
         if self._channel is None:
             # A channel would reconnect ten times a second for as long as the supervisor's node is starting.
             if self._target.get("instance") and not await _is_listening(self._target["address"]):
-                return {"error": "UNAVAILABLE: Connection refused"}
+                return {"error": "the connection was refused"}
             is_bank, tls = self._target["role"] == "bank", self._tls
             kind, name = (PeerKind.BANK, self._target["node"]) if is_bank else (PeerKind.GATEWAY, "")
             self._channel = dial(
@@ -121,9 +122,7 @@ class _GrpcProbe(HealthProbe):
             status = await self._stub.GetStatus(operator_pb2.GetStatusRequest(), timeout=deadlines.slow_call_s)
             return self._convert(status)
         except grpc.aio.AioRpcError as error:
-            # The cause is the last part of gRPC's text. After a failed handshake, ": OK" follows it.
-            cause = (error.details() or "").removesuffix(": OK").rpartition(": ")[2]
-            return {"error": f"{error.code().name}: {_sanitize(cause)}"}
+            return {"error": _sanitize(explain_failure(error.code().name, error.details() or ""))}
         except ValueError as error:
             return {"error": f"invalid status: {error}"}
 

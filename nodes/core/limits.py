@@ -106,6 +106,14 @@ class Limiter:
         totals = self._totals
         return totals.spent.get(user, 0) + totals.reserved.get(user, 0) + self._paying.get(user, 0)
 
+    def payable_minor(self, user: str) -> int | None:
+        """Return the largest payment that a user's limits allow now, or None if she has no limit."""
+        limits = self.users.get(user, UserLimits())
+        if limits.per_day_minor is None:
+            return limits.per_payment_minor
+        left_minor = max(0, limits.per_day_minor - self.used_today_minor(user))
+        return left_minor if limits.per_payment_minor is None else min(left_minor, limits.per_payment_minor)
+
     def api_key_left_minor(self, user: str, api_key_id: str) -> int:
         """Return how much of an API key's daily limit is left.
 

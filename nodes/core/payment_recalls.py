@@ -87,6 +87,8 @@ class PaymentRecall(Record, frozen=True):
     operator: str = ""
     """Who has confirmed or rejected the acceptance."""
     operator_at_us: int = 0
+    requested_minor: int = 0
+    """The part of the payment that the payer's bank asks for, or 0 for everything that has not been refunded."""
 
     @property
     def expires_at_us(self) -> int:

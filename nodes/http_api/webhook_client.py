@@ -160,7 +160,7 @@ class WebhookClient:
                 permitted[str(address)] = self._proxy
         if not permitted:
             raise ForbiddenUrl(
-                "must be https:// with a public address, or be in a network listed in api.webhooks.allow"
+                "must be https:// with a public address, unless the operator has allowed its network"
             )
         return permitted
 

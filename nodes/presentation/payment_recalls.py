@@ -22,6 +22,11 @@ def name_reason(reason: int) -> str:
     return RecallReason(reason).name.lower().replace("_", " ")
 
 
+def name_request(requested_minor: int, currency: str) -> str:
+    """Return how much a recall asks for."""
+    return format_money(requested_minor, currency) if requested_minor else "Everything that has not been refunded"
+
+
 def name_state(state: int) -> str:
     """Return a recall's state as one word in lower case."""
     return RecallState(state).name.lower()

@@ -131,7 +131,7 @@ ITEM_KINDS = {
     "unsettled_debt": "Debt or claim not yet settled",
     "settlement_in_transit": "Settlements in transit: recorded or transferred, but not yet both",
     "settlement_entry": "Settlement on the bank account",
-    "changed_since_signed": "Changed since it was signed",
+    "changed_since_signed": "The sum of the items that were resolved, added or corrected after the signature",
 }
 """The label of every `ReconciliationItemKind`."""
 
@@ -161,11 +161,11 @@ def line_code(name: str) -> pb.ReconciliationLine.ValueType:
 def month_of(window: Window, zone: tzinfo, last_date: str = "") -> date | None:
     """Return the first day of the calendar month that a closed window covers, or None for any other period.
 
-    Pass the reconciliation's ``last_date`` if it is known, because the first window does not say when it began.
+    A reconciliation's ``last_date`` replaces the window's own, because a signature keeps it in a new time zone.
     """
     closed = window.closed_at.ToDatetime(zone).date()
     opened = window.opened_at.ToDatetime(zone).date() if window.HasField("opened_at") else None
-    if last_date:
+    if last_date := last_date or window.last_date:
         last_day = date.fromisoformat(last_date)
     else:
         last_day = find_last_day(opened or closed - _DAY, closed, is_scheduled=window.closed_by == BY_GATEWAY)

@@ -90,7 +90,8 @@ def summary_to_json(window: pb.Window) -> dict[str, object]:
     document = {
         name: getattr(window, name)
         for name in window.DESCRIPTOR.fields_by_name
-        if name not in ("banks", "debts", "settled_debts", "rebilled_debts", "blocked_debts", "settlements")
+        if name
+        not in ("banks", "debts", "settled_debts", "rebilled_debts", "blocked_debts", "settlements", "last_date")
     }
     times = {name: at for name, at in document.items() if isinstance(at, Timestamp)}
     return (

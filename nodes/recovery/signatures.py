@@ -21,7 +21,7 @@ async def take_signatures_back(store: GatewayStore, latest: GatewayStore, at_us:
             if signature.signed_at_us <= at_us and signature.is_of(then.get(signature.number)):
                 kept.append(signature)
             elif signature.is_of(now.get(signature.number)):
-                name = name_window(now[signature.number], zone)
+                name = await name_window(latest, now[signature.number], zone)
                 lost.append(f"{name} at {signature.bank}, signed by {signature.signed_by}")
         await store.commit(GatewayChanges(rows=[RowChange(SIGNATURE, kept, is_cleared=change.is_cleared)]))
     return lost
@@ -43,5 +43,5 @@ async def list_unsigned(store: GatewayStore, zone: tzinfo) -> list[str]:
         unsigned.append(f"window {following} and any later one at {bank.name}")
         for window in reversed(closed.values()):
             if max(signed, default=0) < window.number < following and not window.is_recovered:
-                unsigned.append(f"{name_window(window, zone)} at {bank.name}")
+                unsigned.append(f"{await name_window(store, window, zone)} at {bank.name}")
     return unsigned

@@ -51,6 +51,7 @@ class ConsoleOptions(WebOptions):
     banks: tuple[str, ...]
     monthly_windows: bool
     api: tuple[str, ...]
+    api_url: str
     checkout_url: str
     operator_name: str
     help_url: str
@@ -144,6 +145,12 @@ _page_options = combine_options(
         metavar="HOST:PORT",
         help="The address of the HTTP API. Repeat this option for each replica. Without it, customers cannot"
         " manage their webhooks in the console.",
+    ),
+    click.option(
+        "--api-url",
+        default="",
+        metavar="URL",
+        help="The URL at which customers' programs reach the HTTP API. The page of the API keys shows it.",
     ),
     click.option(
         "--checkout-url",

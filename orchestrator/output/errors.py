@@ -5,6 +5,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import click
+
 OK = 0
 FAILED = 1
 USAGE = 2
@@ -17,7 +19,8 @@ OUTCOME_UNKNOWN = 7
 
 A non-interactive `cluster shell` exits with this code if a refund, authorization, capture, void, charge or
 approval received no response, or if `pay-file` stopped before every payment had an outcome. These requests are not
-queued. `cluster apply` exits with it if the gateway does not respond.
+queued. `cluster apply` exits with it if the gateway does not respond, and so do the commands that move money in
+one account or for a recall.
 """
 AUDIT_FAILED = 8
 """`cluster audit` found that records disagree or money is unaccounted for. Also a bit of `cluster status`."""
@@ -28,6 +31,12 @@ NEEDS_ATTENTION = 16
 STATUS_UNKNOWN = 64
 """`cluster status` could not determine the state of the nodes. This is not a sum of its bits."""
 INTERRUPTED = 130
+
+
+class OutcomeUnknownError(click.ClickException):
+    """Ends a command whose request may have taken effect."""
+
+    exit_code = OUTCOME_UNKNOWN
 
 
 @contextmanager

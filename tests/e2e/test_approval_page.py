@@ -220,7 +220,7 @@ def test_a_payer_whose_bank_is_down_is_told_so_and_pays_when_it_is_back(cluster,
     with paused(cluster, "ICICI"):
         page.locator("[value=ICICI]").check()
         button(page, "Pay ₹250.00").click()
-        expect(page.get_by_role("alert")).to_contain_text("is not responding")
+        expect(page.get_by_role("alert")).to_contain_text("not responding")
         expect(page.locator("[value=ICICI]")).to_be_disabled()
         expect_heading(page, "Choose an account")
     wait_until(lambda: page.reload() and page.locator("[value=ICICI]").is_enabled(), "ICICI is back")

@@ -249,6 +249,10 @@ def test_an_operator_closes_one_window_and_settles_it_while_an_auditor_watches(c
     assert auditor.locator("main button").count() == 0
     assert_finished(page)
 
+    page.once("dialog", lambda question: question.dismiss())
+    button(page, "Close window 1").click()
+    assert cluster.report("settlement", "show", "1")["state"] == "open"
+    page.on("dialog", lambda question: question.accept())
     with page.expect_request("**/close") as sent:
         button(page, "Close window 1").dblclick()
     expect(page.get_by_text("SBI pays HDFC")).to_be_visible()

@@ -1117,6 +1117,24 @@ def test_a_declined_transfer_keeps_its_entries_and_is_tried_again_once_in_all_ta
     assert balance(cluster, f"{newcomer}@ICICI") == 9900
 
 
+def test_a_transfer_above_a_limit_names_that_limit_and_what_is_still_possible(cluster):
+    accounts, limits = (
+        [{"bank": "ICICI", "opening_minor": 10_000}],
+        {"per_payment_minor": 2000, "per_day_minor": 3000},
+    )
+    name = add_user(cluster, "ROLE_CUSTOMER", accounts=accounts, limits=limits)
+    wait_until(lambda: not find_user(cluster, name).accounts[0].is_pending, "the account")
+    payer = log_in(cluster, name)
+    for amount, named in (
+        ("25", ["20.00", "20.00"]),
+        ("18", []),
+        ("15", ["30.00", "12.00"]),
+        ("25", ["20.00", "12.00"]),
+    ):
+        page = open_transfer(payer, "bob@HDFC").form(amount=amount).submit()
+        assert re.findall(r"[\d.]+\d", "".join(page.texts(".notice.red"))) == named
+
+
 def test_a_transfer_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(cluster, visit, newcomer):
     named = add_user(cluster, "ROLE_CUSTOMER", display_name="Anna Schmidt", accounts=[{"bank": "ICICI"}])
     wait_until(lambda: not find_user(cluster, named).accounts[0].is_pending, "the account")
@@ -1130,7 +1148,9 @@ def test_a_transfer_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(c
     ]
     assert [len(page.select(".summary .notice")) for page in pages] == [0, 0, 1, 1]
     assert pages[1].texts("h1") == ["Anna S."]
-    assert visit("alice").get("/send", payee=HOSTILE).status == 400
+    assert [len(page.select("form.approval")) for page in pages] == [1, 1, 1, 0]
+    for typed in HOSTILE, "nobody@ICICI", "Anna Schmidt":
+        assert visit("alice").get("/send", payee=typed).attribute(".notice.red", "data-field") == "payee"
     known, unknown = (Visitor(cluster.url).get(f"/to/{user}@ICICI").follow() for user in (named, "nobody"))
     assert known.texts("main")[0].replace(named, "nobody") == unknown.texts("main")[0]
 
@@ -2437,7 +2457,10 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     dave.get("/settlement").form("/close").submit()
     cluster.run("settlement", "settle", "1", "--reference", "earlier tests")
     cluster.alice.pay("alice@ICICI", "bob@HDFC", "4", "INR")
-    assert dave.get("/settlement/live").texts("[aria-label=Positions] td.number") == ["+₹4.00", "-₹4.00"]
+    assert dave.get("/settlement/live").texts("[aria-label=Positions] td.number") == [
+        *("+₹4.00", "₹0.00", "+₹4.00"),
+        *("-₹4.00", "₹0.00", "-₹4.00"),
+    ]
     with cluster.gateway.intercepting(
         "CreateSnapshot", edit=lambda response: response.absent_banks.update(SBI="down")
     ) as requests:
@@ -2458,6 +2481,9 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     ):
         assert form.submit().status == 503
     assert HOSTILE in form.submit().follow().texts("dd")
+    for path in "/settle", "/debts":
+        stale = dave.post(f"/settlement/2{path}", debt="ICICI/HDFC", reference="another")
+        assert (stale.status, "already settled" in stale.text) == (400, True)
     assert dave.get("/settlement").texts("tbody .badge") == ["open", "settled", "settled"]
     for path in ("/settlement", "/settlement/live"):
         assert dave.get(path, before=2).texts("tbody .badge") == ["settled"]
@@ -2586,6 +2612,7 @@ def test_a_proposed_deposit_is_made_once_and_only_if_another_operator_accepts_it
         page = second_operator.get("/proposals").follow(f"[href='{link}']")
         assert {"bob@HDFC", "₹5.00", HOSTILE} <= set(page.texts("dd"))
         assert page.select("[href='/proposals'] .badge")[0].text == "1"
+        assert dave.get("/proposals/about", subject="bob@HDFC").attribute("a", "href") == link
         assert (dave.post(page.form("/accept").url).status, balance(cluster, "bob@HDFC")) == (403, before)
         with cluster.gateway.losing_responses(f"{action[1:].title()}Proposal"):
             assert page.form(action).submit().status == 503
@@ -2740,7 +2767,7 @@ def test_outside_a_demo_no_fault_is_injected_and_no_demo_password_is_offered_or_
     with serve_console(cluster.portal, config, address):
         dave = Visitor(f"http://{address}", visit("dave").cookies)
         assert not offered(dave.url)
-        for visitor, first, tabs in (dave, "attention", 0), (visit("dave"), "ledgers", 1):
+        for visitor, first, tabs in (dave, "attention", 0), (visit("dave"), "attention", 1):
             page = visitor.get("/overview")
             assert (page.attribute("#attention, #sales, #ledgers", "id"), len(page.select("[href='/chaos']"))) == (
                 first,

@@ -163,7 +163,8 @@ def test_a_gateway_that_is_killed_after_the_confirmation_pays_once(cluster, log_
     with crashing(cluster, point):
         pay(page, str(3 + is_decided), point)
     if not is_decided:
-        expect(page.locator(".unanswered")).to_be_visible()
+        expect(page.locator(".not-paid")).to_be_visible()
+        assert (page.locator(".unanswered").count(), received(cluster, "bob", point)) == (0, [])
         button(page, "Pay").click()
     expect(page.locator("h1")).to_contain_text("You paid")
     assert received(cluster, "bob", point) == [100 * (3 + is_decided)]

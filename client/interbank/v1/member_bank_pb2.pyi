@@ -536,6 +536,7 @@ class RecallPaymentRequest(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
     IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    AMOUNT_MINOR_FIELD_NUMBER: _builtins.int
     transaction_id: _builtins.str
     """The transaction ID of the payment, capture or charge. Required."""
     reason: _payment_recall_pb2.PaymentRecallReason.ValueType
@@ -546,6 +547,8 @@ class RecallPaymentRequest(_message.Message):
     """Up to 64 printable ASCII characters. A retry with the same key returns the same recall, even after that recall
     has ended.
     """
+    amount_minor: _builtins.int
+    """The amount that should be returned, in minor units. The default is everything that has not been refunded."""
     def _unary_response(self) -> RecallPaymentResponse: ...
     def __init__(
         self,
@@ -554,12 +557,15 @@ class RecallPaymentRequest(_message.Message):
         reason: _payment_recall_pb2.PaymentRecallReason.ValueType = ...,
         note: _builtins.str = ...,
         idempotency_key: _builtins.str = ...,
+        amount_minor: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["idempotency_key", b"idempotency_key", "note", b"note", "reason", b"reason", "transaction_id", b"transaction_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor", "amount_minor", b"amount_minor", "idempotency_key", b"idempotency_key", "note", b"note", "reason", b"reason", "transaction_id", b"transaction_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__amount_minor: _TypeAlias = _typing.Literal["amount_minor"]  # noqa: Y015
+    _WhichOneofArgType__amount_minor: _TypeAlias = _typing.Literal["_amount_minor", b"_amount_minor"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount_minor) -> _WhichOneofReturnType__amount_minor | None: ...
 
 Global___RecallPaymentRequest: _TypeAlias = RecallPaymentRequest  # noqa: Y015
 
@@ -658,7 +664,9 @@ class AcceptRecallRequest(_message.Message):
     recall_id: _builtins.str
     """The ID of the recall. Required."""
     amount_minor: _builtins.int
-    """The amount to return, in minor units. The default is everything that has not been refunded."""
+    """The amount to return, in minor units, which must not exceed the recall's `requested_minor`. The default is
+    that amount or, if the recall states none, everything that has not been refunded.
+    """
     def _unary_response(self) -> AcceptRecallResponse: ...
     def __init__(
         self,

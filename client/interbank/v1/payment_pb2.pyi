@@ -2116,7 +2116,8 @@ class ListPaymentsRequest(_message.Message):
     sale_search: _builtins.str
     """Selects the committed payments and authorizations that the user has received, by the six digits on their
     receipt (`664-846`) or by a part of the payer's user name or of the entry in `merchant_names` or
-    `person_names`. A full name finds everybody whose name is shortened alike.
+    `person_names`. A full name finds everybody whose name is shortened alike. A reference also finds a refund that
+    the user has made.
     At most 100 characters. Only the web console may set it, and it
     must be repeated with each page token.
     """
@@ -2316,6 +2317,7 @@ class GetBalanceRequest(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     INCLUDE_DISPLAY_NAME_FIELD_NUMBER: _builtins.int
     INCLUDE_TOP_UP_INSTRUCTIONS_FIELD_NUMBER: _builtins.int
+    INCLUDE_SPENDING_LIMITS_FIELD_NUMBER: _builtins.int
     bank: _builtins.str
     """The name of the bank to query, such as `HDFC`. If it is empty, the gateway queries every bank at which the
     user has a registered account.
@@ -2328,6 +2330,8 @@ class GetBalanceRequest(_message.Message):
     """If true, the response includes `display_name`. Only the web console may set it."""
     include_top_up_instructions: _builtins.bool
     """If true, the response includes `top_up_instructions`."""
+    include_spending_limits: _builtins.bool
+    """If true, the response includes `spending_limits`. Only the web console may set it."""
     def _unary_response(self) -> GetBalanceResponse: ...
     def __init__(
         self,
@@ -2336,10 +2340,11 @@ class GetBalanceRequest(_message.Message):
         user: _builtins.str = ...,
         include_display_name: _builtins.bool = ...,
         include_top_up_instructions: _builtins.bool = ...,
+        include_spending_limits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "include_top_up_instructions", b"include_top_up_instructions", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bank", b"bank", "include_display_name", b"include_display_name", "include_spending_limits", b"include_spending_limits", "include_top_up_instructions", b"include_top_up_instructions", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2355,6 +2360,7 @@ class GetBalanceResponse(_message.Message):
     UNAVAILABLE_BANKS_FIELD_NUMBER: _builtins.int
     DISPLAY_NAME_FIELD_NUMBER: _builtins.int
     TOP_UP_INSTRUCTIONS_FIELD_NUMBER: _builtins.int
+    SPENDING_LIMITS_FIELD_NUMBER: _builtins.int
     display_name: _builtins.str
     """The user's full display name, if the user has one and the request sets `include_display_name`."""
     @_builtins.property
@@ -2371,6 +2377,10 @@ class GetBalanceResponse(_message.Message):
         An account is missing if its bank has neither an IBAN nor a text.
         """
 
+    @_builtins.property
+    def spending_limits(self) -> Global___SpendingLimits:
+        """The caller's own limits, if the request sets `include_spending_limits`."""
+
     def __init__(
         self,
         *,
@@ -2378,14 +2388,56 @@ class GetBalanceResponse(_message.Message):
         unavailable_banks: _abc.Iterable[_builtins.str] | None = ...,
         display_name: _builtins.str = ...,
         top_up_instructions: _abc.Iterable[Global___TopUpInstructions] | None = ...,
+        spending_limits: Global___SpendingLimits | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spending_limits", b"spending_limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "display_name", b"display_name", "top_up_instructions", b"top_up_instructions", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["balances", b"balances", "display_name", b"display_name", "spending_limits", b"spending_limits", "top_up_instructions", b"top_up_instructions", "unavailable_banks", b"unavailable_banks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetBalanceResponse: _TypeAlias = GetBalanceResponse  # noqa: Y015
+
+@_typing.final
+class SpendingLimits(_message.Message):
+    """A user's limits across all banks, in minor units. A field is absent if that limit is not set."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PER_PAYMENT_MINOR_FIELD_NUMBER: _builtins.int
+    PER_DAY_MINOR_FIELD_NUMBER: _builtins.int
+    PAYABLE_MINOR_FIELD_NUMBER: _builtins.int
+    per_payment_minor: _builtins.int
+    """The limit for one payment."""
+    per_day_minor: _builtins.int
+    """The limit for one calendar day."""
+    payable_minor: _builtins.int
+    """The largest payment that both limits allow now."""
+    def __init__(
+        self,
+        *,
+        per_payment_minor: _builtins.int | None = ...,
+        per_day_minor: _builtins.int | None = ...,
+        payable_minor: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_payable_minor", b"_payable_minor", "_per_day_minor", b"_per_day_minor", "_per_payment_minor", b"_per_payment_minor", "payable_minor", b"payable_minor", "per_day_minor", b"per_day_minor", "per_payment_minor", b"per_payment_minor"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_payable_minor", b"_payable_minor", "_per_day_minor", b"_per_day_minor", "_per_payment_minor", b"_per_payment_minor", "payable_minor", b"payable_minor", "per_day_minor", b"per_day_minor", "per_payment_minor", b"per_payment_minor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__payable_minor: _TypeAlias = _typing.Literal["payable_minor"]  # noqa: Y015
+    _WhichOneofArgType__payable_minor: _TypeAlias = _typing.Literal["_payable_minor", b"_payable_minor"]  # noqa: Y015
+    _WhichOneofReturnType__per_day_minor: _TypeAlias = _typing.Literal["per_day_minor"]  # noqa: Y015
+    _WhichOneofArgType__per_day_minor: _TypeAlias = _typing.Literal["_per_day_minor", b"_per_day_minor"]  # noqa: Y015
+    _WhichOneofReturnType__per_payment_minor: _TypeAlias = _typing.Literal["per_payment_minor"]  # noqa: Y015
+    _WhichOneofArgType__per_payment_minor: _TypeAlias = _typing.Literal["_per_payment_minor", b"_per_payment_minor"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__payable_minor) -> _WhichOneofReturnType__payable_minor | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__per_day_minor) -> _WhichOneofReturnType__per_day_minor | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__per_payment_minor) -> _WhichOneofReturnType__per_payment_minor | None: ...
+
+Global___SpendingLimits: _TypeAlias = SpendingLimits  # noqa: Y015
 
 @_typing.final
 class TopUpInstructions(_message.Message):

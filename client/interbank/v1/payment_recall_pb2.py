@@ -26,7 +26,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from interbank.v1 import access_pb2 as interbank_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!interbank/v1/payment_recall.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\"\xb5\x04\n\rPaymentRecall\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x05state\x18\x02 \x01(\x0e\x32 .interbank.v1.PaymentRecallState\x12\x16\n\x0etransaction_id\x18\x03 \x01(\t\x12\x15\n\rpayer_account\x18\x04 \x01(\t\x12\x15\n\rpayee_account\x18\x05 \x01(\t\x12\x12\n\npaid_minor\x18\x06 \x01(\x03\x12\x18\n\x10refundable_minor\x18\x07 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x08 \x01(\t\x12\x31\n\x06reason\x18\t \x01(\x0e\x32!.interbank.v1.PaymentRecallReason\x12\x12\n\x04note\x18\n \x01(\tB\x04\xb0\xbb\x18\x01\x12\x30\n\x0crequested_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x61nswered_at\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0c\x61mount_minor\x18\x0e \x01(\x03\x12\x16\n\x0eneeds_operator\x18\x0f \x01(\x08\x12\x15\n\x07refusal\x18\x10 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x10\n\x08operator\x18\x11 \x01(\t\x12\x1f\n\x17reversal_transaction_id\x18\x12 \x01(\t\x12\x0f\n\x07\x64\x65\x63line\x18\x13 \x01(\t\"p\n\x19ListPaymentRecallsRequest\x12\x14\n\x0cwaiting_only\x18\x01 \x01(\x08\x12\x16\n\x0etransaction_id\x18\x02 \x01(\t\x12\x11\n\trecall_id\x18\x03 \x01(\t\x12\x12\n\npage_token\x18\x04 \x01(\t\"c\n\x1aListPaymentRecallsResponse\x12,\n\x07recalls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.PaymentRecall\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"e\n\x1b\x43onfirmPaymentRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"K\n\x1c\x43onfirmPaymentRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall\"N\n\x1aRejectPaymentRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"J\n\x1bRejectPaymentRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall*\xd1\x01\n\x13PaymentRecallReason\x12%\n!PAYMENT_RECALL_REASON_UNSPECIFIED\x10\x00\x12#\n\x1fPAYMENT_RECALL_REASON_DUPLICATE\x10\x01\x12%\n!PAYMENT_RECALL_REASON_WRONG_PAYEE\x10\x02\x12&\n\"PAYMENT_RECALL_REASON_WRONG_AMOUNT\x10\x03\x12\x1f\n\x1bPAYMENT_RECALL_REASON_FRAUD\x10\x04*\xa9\x02\n\x12PaymentRecallState\x12$\n PAYMENT_RECALL_STATE_UNSPECIFIED\x10\x00\x12\x1d\n\x19PAYMENT_RECALL_STATE_OPEN\x10\x01\x12!\n\x1dPAYMENT_RECALL_STATE_ACCEPTED\x10\x02\x12!\n\x1dPAYMENT_RECALL_STATE_RETURNED\x10\x03\x12 \n\x1cPAYMENT_RECALL_STATE_REFUSED\x10\x04\x12!\n\x1dPAYMENT_RECALL_STATE_REJECTED\x10\x05\x12 \n\x1cPAYMENT_RECALL_STATE_EXPIRED\x10\x06\x12!\n\x1dPAYMENT_RECALL_STATE_REFUNDED\x10\x07\x32\x91\x03\n\x14PaymentRecallService\x12y\n\x12ListPaymentRecalls\x12\'.interbank.v1.ListPaymentRecallsRequest\x1a(.interbank.v1.ListPaymentRecallsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12~\n\x14\x43onfirmPaymentRecall\x12).interbank.v1.ConfirmPaymentRecallRequest\x1a*.interbank.v1.ConfirmPaymentRecallResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12~\n\x13RejectPaymentRecall\x12(.interbank.v1.RejectPaymentRecallRequest\x1a).interbank.v1.RejectPaymentRecallResponse\"\x12\x90\x02\x02\xaa\xbb\x18\x0b\n\x01\x02\x1a\x03\n\x01\x02\xd0\x05\x01\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!interbank/v1/payment_recall.proto\x12\x0cinterbank.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19interbank/v1/access.proto\"\xce\x04\n\rPaymentRecall\x12\n\n\x02id\x18\x01 \x01(\t\x12/\n\x05state\x18\x02 \x01(\x0e\x32 .interbank.v1.PaymentRecallState\x12\x16\n\x0etransaction_id\x18\x03 \x01(\t\x12\x15\n\rpayer_account\x18\x04 \x01(\t\x12\x15\n\rpayee_account\x18\x05 \x01(\t\x12\x12\n\npaid_minor\x18\x06 \x01(\x03\x12\x18\n\x10refundable_minor\x18\x07 \x01(\x03\x12\x10\n\x08\x63urrency\x18\x08 \x01(\t\x12\x31\n\x06reason\x18\t \x01(\x0e\x32!.interbank.v1.PaymentRecallReason\x12\x12\n\x04note\x18\n \x01(\tB\x04\xb0\xbb\x18\x01\x12\x30\n\x0crequested_at\x18\x0b \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nexpires_at\x18\x0c \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x61nswered_at\x18\r \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0c\x61mount_minor\x18\x0e \x01(\x03\x12\x16\n\x0eneeds_operator\x18\x0f \x01(\x08\x12\x15\n\x07refusal\x18\x10 \x01(\tB\x04\xb0\xbb\x18\x01\x12\x10\n\x08operator\x18\x11 \x01(\t\x12\x1f\n\x17reversal_transaction_id\x18\x12 \x01(\t\x12\x0f\n\x07\x64\x65\x63line\x18\x13 \x01(\t\x12\x17\n\x0frequested_minor\x18\x14 \x01(\x03\"p\n\x19ListPaymentRecallsRequest\x12\x14\n\x0cwaiting_only\x18\x01 \x01(\x08\x12\x16\n\x0etransaction_id\x18\x02 \x01(\t\x12\x11\n\trecall_id\x18\x03 \x01(\t\x12\x12\n\npage_token\x18\x04 \x01(\t\"c\n\x1aListPaymentRecallsResponse\x12,\n\x07recalls\x18\x01 \x03(\x0b\x32\x1b.interbank.v1.PaymentRecall\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"e\n\x1b\x43onfirmPaymentRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\x14\n\x0c\x61mount_minor\x18\x02 \x01(\x03\x12\r\n\x05\x61\x63tor\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\"K\n\x1c\x43onfirmPaymentRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall\"N\n\x1aRejectPaymentRecallRequest\x12\x11\n\trecall_id\x18\x01 \x01(\t\x12\r\n\x05\x61\x63tor\x18\x02 \x01(\t\x12\x0e\n\x06reason\x18\x03 \x01(\t\"J\n\x1bRejectPaymentRecallResponse\x12+\n\x06recall\x18\x01 \x01(\x0b\x32\x1b.interbank.v1.PaymentRecall*\xd1\x01\n\x13PaymentRecallReason\x12%\n!PAYMENT_RECALL_REASON_UNSPECIFIED\x10\x00\x12#\n\x1fPAYMENT_RECALL_REASON_DUPLICATE\x10\x01\x12%\n!PAYMENT_RECALL_REASON_WRONG_PAYEE\x10\x02\x12&\n\"PAYMENT_RECALL_REASON_WRONG_AMOUNT\x10\x03\x12\x1f\n\x1bPAYMENT_RECALL_REASON_FRAUD\x10\x04*\xa9\x02\n\x12PaymentRecallState\x12$\n PAYMENT_RECALL_STATE_UNSPECIFIED\x10\x00\x12\x1d\n\x19PAYMENT_RECALL_STATE_OPEN\x10\x01\x12!\n\x1dPAYMENT_RECALL_STATE_ACCEPTED\x10\x02\x12!\n\x1dPAYMENT_RECALL_STATE_RETURNED\x10\x03\x12 \n\x1cPAYMENT_RECALL_STATE_REFUSED\x10\x04\x12!\n\x1dPAYMENT_RECALL_STATE_REJECTED\x10\x05\x12 \n\x1cPAYMENT_RECALL_STATE_EXPIRED\x10\x06\x12!\n\x1dPAYMENT_RECALL_STATE_REFUNDED\x10\x07\x32\x91\x03\n\x14PaymentRecallService\x12y\n\x12ListPaymentRecalls\x12\'.interbank.v1.ListPaymentRecallsRequest\x1a(.interbank.v1.ListPaymentRecallsResponse\"\x10\x90\x02\x01\xaa\xbb\x18\t\n\x01\x02\x1a\x04\n\x02\x02\x03\x12~\n\x14\x43onfirmPaymentRecall\x12).interbank.v1.ConfirmPaymentRecallRequest\x1a*.interbank.v1.ConfirmPaymentRecallResponse\"\x0f\x90\x02\x02\xaa\xbb\x18\x08\n\x01\x02\x1a\x03\n\x01\x02\x12~\n\x13RejectPaymentRecall\x12(.interbank.v1.RejectPaymentRecallRequest\x1a).interbank.v1.RejectPaymentRecallResponse\"\x12\x90\x02\x02\xaa\xbb\x18\x0b\n\x01\x02\x1a\x03\n\x01\x02\xd0\x05\x01\x42(\n\x0cinterbank.v1Z\x18interbank/v1;interbankv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,24 +44,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_PAYMENTRECALLSERVICE'].methods_by_name['ConfirmPaymentRecall']._serialized_options = b'\220\002\002\252\273\030\010\n\001\002\032\003\n\001\002'
   _globals['_PAYMENTRECALLSERVICE'].methods_by_name['RejectPaymentRecall']._loaded_options = None
   _globals['_PAYMENTRECALLSERVICE'].methods_by_name['RejectPaymentRecall']._serialized_options = b'\220\002\002\252\273\030\013\n\001\002\032\003\n\001\002\320\005\001'
-  _globals['_PAYMENTRECALLREASON']._serialized_start=1231
-  _globals['_PAYMENTRECALLREASON']._serialized_end=1440
-  _globals['_PAYMENTRECALLSTATE']._serialized_start=1443
-  _globals['_PAYMENTRECALLSTATE']._serialized_end=1740
+  _globals['_PAYMENTRECALLREASON']._serialized_start=1256
+  _globals['_PAYMENTRECALLREASON']._serialized_end=1465
+  _globals['_PAYMENTRECALLSTATE']._serialized_start=1468
+  _globals['_PAYMENTRECALLSTATE']._serialized_end=1765
   _globals['_PAYMENTRECALL']._serialized_start=112
-  _globals['_PAYMENTRECALL']._serialized_end=677
-  _globals['_LISTPAYMENTRECALLSREQUEST']._serialized_start=679
-  _globals['_LISTPAYMENTRECALLSREQUEST']._serialized_end=791
-  _globals['_LISTPAYMENTRECALLSRESPONSE']._serialized_start=793
-  _globals['_LISTPAYMENTRECALLSRESPONSE']._serialized_end=892
-  _globals['_CONFIRMPAYMENTRECALLREQUEST']._serialized_start=894
-  _globals['_CONFIRMPAYMENTRECALLREQUEST']._serialized_end=995
-  _globals['_CONFIRMPAYMENTRECALLRESPONSE']._serialized_start=997
-  _globals['_CONFIRMPAYMENTRECALLRESPONSE']._serialized_end=1072
-  _globals['_REJECTPAYMENTRECALLREQUEST']._serialized_start=1074
-  _globals['_REJECTPAYMENTRECALLREQUEST']._serialized_end=1152
-  _globals['_REJECTPAYMENTRECALLRESPONSE']._serialized_start=1154
-  _globals['_REJECTPAYMENTRECALLRESPONSE']._serialized_end=1228
-  _globals['_PAYMENTRECALLSERVICE']._serialized_start=1743
-  _globals['_PAYMENTRECALLSERVICE']._serialized_end=2144
+  _globals['_PAYMENTRECALL']._serialized_end=702
+  _globals['_LISTPAYMENTRECALLSREQUEST']._serialized_start=704
+  _globals['_LISTPAYMENTRECALLSREQUEST']._serialized_end=816
+  _globals['_LISTPAYMENTRECALLSRESPONSE']._serialized_start=818
+  _globals['_LISTPAYMENTRECALLSRESPONSE']._serialized_end=917
+  _globals['_CONFIRMPAYMENTRECALLREQUEST']._serialized_start=919
+  _globals['_CONFIRMPAYMENTRECALLREQUEST']._serialized_end=1020
+  _globals['_CONFIRMPAYMENTRECALLRESPONSE']._serialized_start=1022
+  _globals['_CONFIRMPAYMENTRECALLRESPONSE']._serialized_end=1097
+  _globals['_REJECTPAYMENTRECALLREQUEST']._serialized_start=1099
+  _globals['_REJECTPAYMENTRECALLREQUEST']._serialized_end=1177
+  _globals['_REJECTPAYMENTRECALLRESPONSE']._serialized_start=1179
+  _globals['_REJECTPAYMENTRECALLRESPONSE']._serialized_end=1253
+  _globals['_PAYMENTRECALLSERVICE']._serialized_start=1768
+  _globals['_PAYMENTRECALLSERVICE']._serialized_end=2169
 # @@protoc_insertion_point(module_scope)

@@ -125,6 +125,7 @@ class PaymentRecall(_message.Message):
     OPERATOR_FIELD_NUMBER: _builtins.int
     REVERSAL_TRANSACTION_ID_FIELD_NUMBER: _builtins.int
     DECLINE_FIELD_NUMBER: _builtins.int
+    REQUESTED_MINOR_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the recall, which begins with `rcl_`."""
     state: Global___PaymentRecallState.ValueType
@@ -159,6 +160,8 @@ class PaymentRecall(_message.Message):
     """The transaction ID of the reversal, once it has committed."""
     decline: _builtins.str
     """Why the last reversal of a waiting recall was declined, in words. The payer's bank does not receive this."""
+    requested_minor: _builtins.int
+    """The amount that the payer's bank has asked for, or 0 if it has asked for everything that has not been refunded."""
     @_builtins.property
     def requested_at(self) -> _timestamp_pb2.Timestamp:
         """When the recall was requested."""
@@ -193,10 +196,11 @@ class PaymentRecall(_message.Message):
         operator: _builtins.str = ...,
         reversal_transaction_id: _builtins.str = ...,
         decline: _builtins.str = ...,
+        requested_minor: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["answered_at", b"answered_at", "expires_at", b"expires_at", "requested_at", b"requested_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "answered_at", b"answered_at", "currency", b"currency", "decline", b"decline", "expires_at", b"expires_at", "id", b"id", "needs_operator", b"needs_operator", "note", b"note", "operator", b"operator", "paid_minor", b"paid_minor", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "refundable_minor", b"refundable_minor", "refusal", b"refusal", "requested_at", b"requested_at", "reversal_transaction_id", b"reversal_transaction_id", "state", b"state", "transaction_id", b"transaction_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount_minor", b"amount_minor", "answered_at", b"answered_at", "currency", b"currency", "decline", b"decline", "expires_at", b"expires_at", "id", b"id", "needs_operator", b"needs_operator", "note", b"note", "operator", b"operator", "paid_minor", b"paid_minor", "payee_account", b"payee_account", "payer_account", b"payer_account", "reason", b"reason", "refundable_minor", b"refundable_minor", "refusal", b"refusal", "requested_at", b"requested_at", "requested_minor", b"requested_minor", "reversal_transaction_id", b"reversal_transaction_id", "state", b"state", "transaction_id", b"transaction_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

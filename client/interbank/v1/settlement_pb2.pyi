@@ -80,6 +80,7 @@ class Window(_message.Message):
     SETTLEMENTS_FIELD_NUMBER: _builtins.int
     REBILLED_DEBTS_FIELD_NUMBER: _builtins.int
     BLOCKED_DEBTS_FIELD_NUMBER: _builtins.int
+    LAST_DATE_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """The number of the window. Windows are numbered consecutively, starting at 1."""
     state: Global___WindowState.ValueType
@@ -113,6 +114,10 @@ class Window(_message.Message):
     needs_settlement: _builtins.bool
     """True if the window is closed, has debts, and is not settled yet. A window without debts, such as every window
     of a cluster with one bank, can remain closed.
+    """
+    last_date: _builtins.str
+    """The last day of a closed window in the cluster's time zone, as `YYYY-MM-DD`. It precedes `closed_at` if the
+    schedule has closed the window.
     """
     @_builtins.property
     def opened_at(self) -> _timestamp_pb2.Timestamp:
@@ -178,10 +183,11 @@ class Window(_message.Message):
         settlements: _abc.Iterable[Global___DebtSettlement] | None = ...,
         rebilled_debts: _abc.Iterable[Global___Debt] | None = ...,
         blocked_debts: _abc.Iterable[Global___Debt] | None = ...,
+        last_date: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["closed_at", b"closed_at", "opened_at", b"opened_at", "settled_at", b"settled_at"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "blocked_debts", b"blocked_debts", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "rebilled_debts", b"rebilled_debts", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_sequence", b"after_sequence", "banks", b"banks", "blocked_debts", b"blocked_debts", "closed_at", b"closed_at", "closed_by", b"closed_by", "debts", b"debts", "is_recovered", b"is_recovered", "last_date", b"last_date", "needs_settlement", b"needs_settlement", "number", b"number", "opened_at", b"opened_at", "rebilled_debts", b"rebilled_debts", "reference", b"reference", "settled_at", b"settled_at", "settled_by", b"settled_by", "settled_debts", b"settled_debts", "settlements", b"settlements", "state", b"state", "transfers", b"transfers", "until_sequence", b"until_sequence"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

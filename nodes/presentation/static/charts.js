@@ -10,22 +10,24 @@ function axis(unit, options) {
 
 function shadeBands(plot, bands) {
   const { ctx, bbox, scales } = plot;
-  let labelsEnd = 0;
+  const labelled = [];
   ctx.save();
   ctx.font = `600 ${11 * devicePixelRatio}px system-ui, sans-serif`;
   ctx.textAlign = "left";
   ctx.textBaseline = "bottom";
-  for (const [from, to, label] of bands) {
-    const clamp = (x) => Math.max(scales.x.min, Math.min(x, scales.x.max));
+  const clamp = (x) => Math.max(scales.x.min, Math.min(x, scales.x.max));
+  const length = ([from, to]) => clamp(to) - clamp(from);
+  // Where two labels would overlap, the longer band keeps its own.
+  for (const [from, to, label] of bands.toSorted((a, b) => length(b) - length(a))) {
     const [left, right] = [from, to].map((x) => plot.valToPos(clamp(x), "x", true));
     ctx.fillStyle = color("red") + (label ? "30" : "14");
     ctx.fillRect(left, bbox.top, Math.max(2, right - left), bbox.height);
     const width = ctx.measureText(label).width;
     const start = Math.min(left, bbox.left + bbox.width - width);
-    if (label && start > labelsEnd) {
+    if (label && labelled.every(([first, last]) => start > last + 6 || start + width < first - 6)) {
       ctx.fillStyle = color("red");
       ctx.fillText(label, start, bbox.top - 2);
-      labelsEnd = start + width + 6;
+      labelled.push([start, start + width]);
     }
   }
   ctx.restore();

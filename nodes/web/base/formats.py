@@ -22,8 +22,8 @@ TERMS = frozenset({
     N_("termination"), N_("request"), N_("cancellation"), N_("request expiry"), N_("revocation"),
     # States of transactions, payment requests and mandates
     N_("pending"), N_("committed"), N_("declined"), N_("open"), N_("paid"), N_("cancelled"), N_("expired"),
-    N_("authorized"), N_("reserved"), N_("captured"), N_("partly captured"), N_("voided"), N_("released"),
-    N_("authorization expired"), N_("refunded"), N_("partly refunded"), N_("partially refunded"), N_("deposited"),
+    N_("authorized"), N_("reserved"), N_("captured"), N_("voided"), N_("released"),
+    N_("authorization expired"), N_("refunded"), N_("partially refunded"), N_("deposited"),
     N_("withdrawn"), N_("settled"), N_("created"), N_("granted"), N_("revoked"), N_("terminated"),
     # States of accounts, API keys and webhooks
     N_("opened"), N_("active"), N_("frozen"), N_("unfrozen"), N_("closed"), N_("invalidated"), N_("suspended"),
@@ -57,9 +57,9 @@ def describe_memo(payment: PaymentView) -> str:
     if payment.is_payout:
         return _("Payout")
     if payment.kind == "deposit" and (day := top_up.read_booking_day(payment.memo)):
-        return _("Bank transfer of %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
+        return _("Bank transfer of %(date)s") % {"date": format_time(day, "%-d %b %Y")}
     if payment.kind == "withdrawal" and (day := top_up.read_booking_day(payment.memo, top_up.RECALL_MEMO)):
-        return _("Bank transfer recalled on %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
+        return _("Bank transfer recalled on %(date)s") % {"date": format_time(day, "%-d %b %Y")}
     return payment.memo
 
 

@@ -13,14 +13,14 @@ from interbank.money import format_money
 from interbank.sanitize import escape_unprintable
 from interbank.v1.payment_recall_pb2 import PaymentRecall
 from nodes.core.payment_recalls import RecallState
-from nodes.presentation.payment_recalls import describe_answer, name_reason, name_state
+from nodes.presentation.payment_recalls import describe_answer, name_reason, name_request, name_state
 from orchestrator.output.console import fit_terminal, render_table
 
 _FIELDS = (
     *("id", "state", "transaction_id", "payer_account", "payee_account"),
     *("paid_minor", "refundable_minor", "amount_minor", "currency", "reason", "note"),
     *("requested_at", "expires_at", "answered_at"),
-    *("needs_operator", "refusal", "operator", "reversal_transaction_id", "decline"),
+    *("needs_operator", "refusal", "operator", "reversal_transaction_id", "decline", "requested_minor"),
 )
 
 
@@ -58,6 +58,7 @@ def _describe(recall: PaymentRecall, zone: tzinfo) -> Iterator[tuple[str, str]]:
         yield "Not refunded", format_money(recall.refundable_minor, recall.currency)
     yield "Requested", f"{recall.requested_at.ToDatetime(zone):%Y-%m-%d %H:%M %Z}"
     yield "Reason", name_reason(recall.reason)
+    yield "Asked for", name_request(recall.requested_minor, recall.currency)
     if recall.note:
         yield "Note", recall.note
     yield "Answer", describe_answer(recall)

@@ -28,7 +28,7 @@ from orchestrator.cli.money.rescued import mark_cash, rescued
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.console import print_result, render_table
-from orchestrator.output.errors import DECLINED, FAILED, OK
+from orchestrator.output.errors import DECLINED, FAILED, OK, OutcomeUnknownError
 lazy from interbank import ClientError, IdempotencyConflict, retry
 lazy from interbank.arguments import new_payment_id
 lazy from interbank.v1 import account_pb2 as pb
@@ -291,9 +291,11 @@ def _order(gateway: AdminClient, request: Any, output: str) -> None:
             f"this --id was used for a different request: `cluster payment show {transaction_id}` shows it"
         ) from error
     except ClientError as error:
+        advice = f"repeat the command with --id {request.payment_id}"
+        if error.may_have_moved:
+            raise OutcomeUnknownError(f"{error}\nthe outcome is unknown: {advice}") from error
         if retry.is_transient(error):
-            outcome = "the outcome is unknown" if error.may_have_moved else "nothing was changed"
-            error.add_note(f"{outcome}: repeat the command with --id {request.payment_id}")
+            error.add_note(f"nothing was changed: {advice}")
         raise
     decided = response.payment
     kind, reason = Kind(decided.kind).name.lower(), Reason(decided.reason).name.lower() if decided.reason else ""

@@ -6,7 +6,7 @@ from zoneinfo import ZoneInfo
 import click
 
 from interbank.csv_writer import Dialect
-from orchestrator.cli.bank.recalls import list_options
+from orchestrator.cli.bank.recalls import list_options, reporting_interruption
 from orchestrator.cli.options import Group, by_option, folder_option, output_option
 from orchestrator.config.paths import ClusterFolder
 from orchestrator.output.errors import DECLINED
@@ -61,7 +61,8 @@ def confirm_recall(*, recall_id: str, reason: str, actor: str, output: str, fold
     First make sure that the acceptance really comes from that bank's staff. Repeating the command never returns
     money twice. No second approver is needed, because the command uses the operator's certificate.
 
-    The exit code is 3 if the reversal is declined, for example because the payee has too little money.
+    The exit code is 3 if the reversal is declined, for example because the payee has too little money. It is 7 if
+    the command was interrupted, and must be repeated.
 
     \b
     Examples:
@@ -74,7 +75,8 @@ def confirm_recall(*, recall_id: str, reason: str, actor: str, output: str, fold
         request = pb.ConfirmPaymentRecallRequest(
             recall_id=recall_id, amount_minor=accepted.amount_minor, actor=actor, reason=reason
         )
-        response = retry.call_with_retries(lambda: gateway.call(request, deadlines.attempt_s), _RETRY_FOR_S)
+        with reporting_interruption():
+            response = retry.call_with_retries(lambda: gateway.call(request, deadlines.attempt_s), _RETRY_FOR_S)
     print_recall(response.recall, output)
     if response.recall.state != pb.PAYMENT_RECALL_STATE_RETURNED:
         sys.exit(DECLINED)

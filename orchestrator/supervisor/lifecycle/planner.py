@@ -335,6 +335,8 @@ def _console_command(config: ClusterConfig, member: Member, flags: dict[str, obj
         "supervisor_logs": is_demo and serves_staff and config.folder.logs,
         "demo": is_demo,
         "has_mail": config.mail is not None,
+        "api_url": (api := config.api) is not None
+        and (api.public_url or api.url_at(api.balancer or api.addresses[0])),
         "monthly_windows": serves_staff and config.settlement.close_every == "month",
     }
     options = [word for bank in config.banks for word in ("--bank", bank)]

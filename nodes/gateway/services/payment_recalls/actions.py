@@ -15,7 +15,7 @@ from nodes.gateway.services.proposals.action import DONE, Action, Description, O
 from nodes.gateway.services.proposals.premises import Premises
 from nodes.gateway.services.recall_cases.cases import ALL_BANKS, Case, find_case
 from nodes.gateway.services.users.actions import describe_names
-from nodes.presentation.payment_recalls import name_reason
+from nodes.presentation.payment_recalls import name_reason, name_request
 from nodes.rpc.errors import InvalidArgument, NotFound
 
 
@@ -56,6 +56,7 @@ async def _describe(request: pb.ConfirmPaymentRecallRequest, scope: Scope) -> De
         ("Amount", money(case.amount_minor)),
         ("Recall", recall.id),
         ("Recalled because of", name_reason(recall.reason)),
+        ("Asked for", name_request(recall.requested_minor, recall.currency)),
         ("Payment", recall.transaction_id),
         ("Paid", money(recall.paid_minor)),
         ("Already refunded", money(recall.paid_minor - case.refundable_minor)),

@@ -61,9 +61,11 @@ class Answers:
         self._submitter = submitter
 
     async def accept(self, bank: str, recall_id: str, amount_minor: int | None) -> Case:
-        """Accept a recall as the payee's bank. Without an amount, all that has not been refunded is returned."""
+        """Accept a recall as the payee's bank. Without an amount, all that it asks for is returned."""
         check_field("amount_minor", amount_minor is None or amount_minor > 0, "must be above zero")
         case = await self._find_to_answer(bank, recall_id)
+        requested_minor = case.recall.requested_minor
+        amount_minor = amount_minor or requested_minor or None
         needs_operator = case.recall.state not in WAITING or await self._needs_operator(case.recall)
 
         def answer(case: Case, sequence: int) -> PaymentRecall:
@@ -76,6 +78,10 @@ class Answers:
             if (requester := case.recall.payer_bank) in self._engine.coordinator.retired:
                 raise FailedPrecondition(
                     f"{requester} has left the cluster, so no money can be returned to it: refuse the recall"
+                )
+            if 0 < requested_minor < (amount_minor or 0):
+                raise FailedPrecondition(
+                    f"{requester} asks for only {format_money(requested_minor, case.recall.currency)}"
                 )
             check_refundable(case, amount_minor or case.refundable_minor)
             return replace(

@@ -39,6 +39,9 @@ async def request_recall(
         raise invalid_fields(("transaction_id", TRANSACTION_ID_RULE))
     is_reason = int(request.reason) in list(RecallReason)
     check_field("reason", is_reason, "must be a value of the enum PaymentRecallReason")
+    check_field(
+        "amount_minor", request.amount_minor > 0 or not request.HasField("amount_minor"), "must be above zero"
+    )
     parse_field("note", request.note, validate_memo)
     check_field("idempotency_key", is_key(request.idempotency_key), KEY_RULE)
 
@@ -51,7 +54,7 @@ async def request_recall(
         earlier = await load_cases(store, stored, now_us)
         if repeated := _find_repeated(earlier, request):
             return repeated
-        await _check_recallable(state, paid, len(earlier), now_us)
+        await _check_recallable(state, paid, request.amount_minor, len(earlier), now_us)
         await _make_room(store, bank, now_us)
         draft = _new_recall(paid, request, now_us)
         recall = replace(draft, id=(await load_unstored(store, draft, now_us))[0].recall.id)
@@ -87,7 +90,11 @@ def _find_repeated(earlier: list[Case], request: RecallPaymentRequest) -> Case |
         has_same_key = bool(request.idempotency_key) and request.idempotency_key == recall.request_key
         if not (has_same_key or recall.state in WAITING or (recall.lacks_acceptance and case.refundable_minor)):
             continue
-        if (recall.reason, recall.note) == (RecallReason(request.reason), request.note):
+        if (recall.reason, recall.note, recall.requested_minor) == (
+            RecallReason(request.reason),
+            request.note,
+            request.amount_minor,
+        ):
             return case
         if recall.lacks_acceptance and not has_same_key:
             amount = format_money(case.amount_minor, recall.currency)
@@ -97,15 +104,23 @@ def _find_repeated(earlier: list[Case], request: RecallPaymentRequest) -> Case |
                 " no money"
             )
         obstacle = "has the same idempotency key" if has_same_key else "is still waiting"
-        raise FailedPrecondition(f"the recall {recall.id} of this payment {obstacle}, with another reason or note")
+        raise FailedPrecondition(
+            f"the recall {recall.id} of this payment {obstacle}, with another reason, note or amount"
+        )
     return None
 
 
-async def _check_recallable(state: GatewayState, paid: Decision, earlier_count: int, now_us: int) -> None:
+async def _check_recallable(
+    state: GatewayState, paid: Decision, amount_minor: int, earlier_count: int, now_us: int
+) -> None:
     payment = paid.transaction
     refunded = (await state.store.load_follow_ons([payment.key])).get(payment.key)
-    if refunded and refunded.amount_minor >= payment.amount_minor:
+    if (rest_minor := payment.amount_minor - (refunded.amount_minor if refunded else 0)) <= 0:
         raise FailedPrecondition("the payment has already been refunded in full")
+    if amount_minor > rest_minor:
+        raise FailedPrecondition(
+            f"only {format_money(rest_minor, payment.currency)} of the payment is left to refund"
+        )
     if now_us >= recallable_until_us(paid.decided_at_us):
         raise FailedPrecondition(f"only a payment that is less than {AGE_MAX_MONTHS} months old can be recalled")
     if payment.payee_bank in state.coordinator.retired:
@@ -143,4 +158,5 @@ def _new_recall(paid: Decision, request: RecallPaymentRequest, now_us: int) -> P
         note=request.note,
         requested_at_us=now_us,
         request_key=request.idempotency_key,
+        requested_minor=request.amount_minor,
     )

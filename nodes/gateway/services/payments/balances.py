@@ -9,6 +9,7 @@ from interbank.names import fold_bank, split_account
 from interbank.v1 import bank_pb2, payment_pb2
 from nodes.core.coordinator import BankUnknown
 from nodes.core.funding.top_up import reference_of
+from nodes.core.limits import Limiter, UserLimits
 from nodes.core.users.banks import Bank
 from nodes.gateway.banks.connection import BankConnection, fan_out
 from nodes.gateway.batch import GatewayState
@@ -75,6 +76,16 @@ async def list_banks_of(user: str, state: GatewayState) -> set[str]:
     """Return the banks at which the registry lists an account of ``user``. Call it in a query."""
     record = (await state.store.registry.load_users([user])).get(user)
     return {account.bank for account in record.accounts} if record else set()
+
+
+def describe_limits(limiter: Limiter, user: str) -> payment_pb2.SpendingLimits:
+    """Return the limits of a user who has a session."""
+    limits = limiter.users.get(user, UserLimits())
+    return payment_pb2.SpendingLimits(
+        per_payment_minor=limits.per_payment_minor,
+        per_day_minor=limits.per_day_minor,
+        payable_minor=limiter.payable_minor(user),
+    )
 
 
 def explain_top_ups(

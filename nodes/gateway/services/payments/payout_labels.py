@@ -10,15 +10,13 @@ from uuid import UUID
 
 from interbank.file_registration import file_payment_id
 from interbank.v1 import payment_pb2 as pb
-from interbank.v1 import settlement_pb2
 from nodes.core.funding.batches import payout_row_id
 from nodes.core.funding.payout_ids import payout_id_of
 from nodes.core.kinds import FUNDING
 from nodes.core.models import Kind
 from nodes.gateway.batch import GatewayState
 from nodes.gateway.engine import PaymentEngine
-from nodes.presentation.reconciliation import month_of
-from nodes.wire.codec import timestamp_to_proto
+from nodes.gateway.services.payments.periods import read_month
 
 
 async def label_payouts(engine: PaymentEngine, payments: Iterable[pb.Payment]) -> None:
@@ -46,12 +44,7 @@ async def find_month(number: int, state: GatewayState) -> date | None:
     """Return the first day of the calendar month that the closed window ``number`` covers, if it covers one."""
     if not (window := state.windows.closed.get(number)):
         return None
-    period = settlement_pb2.Window(
-        opened_at=timestamp_to_proto(window.opened_at_us) if window.opened_at_us else None,
-        closed_at=timestamp_to_proto(window.closed_at_us),
-        closed_by=window.closed_by,
-    )
-    return month_of(period, state.coordinator.time_zone)
+    return await read_month(state.store, window, state.coordinator.time_zone)
 
 
 @lru_cache(maxsize=4096)  # An open wallet reads its history every second.

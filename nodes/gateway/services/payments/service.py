@@ -37,7 +37,7 @@ from nodes.gateway.engine import PaymentEngine, lose_response
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.rejections import rejection_error
 from nodes.gateway.services.payments import lookup
-from nodes.gateway.services.payments.balances import explain_top_ups, read_accounts
+from nodes.gateway.services.payments.balances import describe_limits, explain_top_ups, read_accounts
 from nodes.gateway.services.payments.codec import error_to_proto, payment_id_from_request, payment_to_proto
 from nodes.gateway.services.payments.duplicates import Duplicates
 from nodes.gateway.services.payments.history import list_payments
@@ -333,6 +333,11 @@ class PaymentService(payment_pb2_grpc.PaymentServiceServicer):
         )
         if request.include_top_up_instructions:
             response.top_up_instructions.extend(explain_top_ups(accounts, self._access.registry.banks))
+        if request.include_spending_limits:
+            require_console()
+            response.spending_limits.CopyFrom(
+                describe_limits(self._engine.coordinator.limiter, current_principal().user)
+            )
         return response
 
     async def LookUpPayee(self, request: pb.LookUpPayeeRequest, context: Context) -> pb.LookUpPayeeResponse:

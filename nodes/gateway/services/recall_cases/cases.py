@@ -190,6 +190,7 @@ def recall_to_proto(case: Case, bank: str) -> pb.PaymentRecall:
         expires_at=timestamp_to_proto(recall.expires_at_us),
         answered_at=timestamp_to_proto(recall.answered_at_us) if recall.answered_at_us else None,
         amount_minor=case.amount_minor,
+        requested_minor=recall.requested_minor,
         needs_operator=recall.needs_operator,
         refusal=recall.refusal,
         operator=recall.operator if recall.state in (RecallState.RETURNED, RecallState.REJECTED) else "",

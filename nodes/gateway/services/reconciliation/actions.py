@@ -67,7 +67,9 @@ async def _describe(request: SignReconciliationRequest, scope: Scope) -> Descrip
     if figures.HasField("signature"):
         raise _already_signed(figures)
     cut = await scope.engine.query(partial(find_cut, request.bank, request.window))
-    report = Report(figures, name_window(cut.window, cut.time_zone, figures.last_date))
+    report = Report(
+        figures, await scope.engine.query(lambda state: name_window(state.store, cut.window, cut.time_zone))
+    )
     details = [("Last day", figures.last_date)]
     for part in report.parts:
         for line in part.lines:

@@ -22,8 +22,8 @@ from nodes.core.closed_loop.bank_debts import BankDebts, Settlement, list_debts
 from nodes.core.closed_loop.payouts import Payout
 from nodes.core.closed_loop.real_account import Correction, RealAccount
 from nodes.core.closed_loop.reconciliation import EntryFacts, FundingFacts, Reconciliation, Signs
-from nodes.core.models import BY_GATEWAY, Decision
-from nodes.core.settlement import Debt, Window, find_last_day
+from nodes.core.models import Decision
+from nodes.core.settlement import Debt, Window
 from nodes.core.users.registry import User
 from nodes.gateway.batch import GatewayState, ReadState
 from nodes.gateway.engine import PaymentEngine
@@ -31,6 +31,7 @@ from nodes.gateway.services.bank_statements.outcomes import page_open_items
 from nodes.gateway.services.cash.floats import load_float_minor
 from nodes.gateway.services.payments.attempts import Series, load_series
 from nodes.gateway.services.payments.lookup import find_window
+from nodes.gateway.services.payments.periods import read_last_day
 from nodes.gateway.services.settlement.accounts import read_closing_balances
 from nodes.gateway.services.settlement.balances import read_closing_total
 from nodes.rpc.errors import RETRY_AFTER_S, FailedPrecondition, NotFound, Unavailable, invalid_fields
@@ -118,10 +119,7 @@ async def find_cut(bank: str, number: int, state: GatewayState) -> Cut:
             " or for the present"
         )
     else:
-        first = await state.store.read_decisions(0, 1)
-        opened_at_us = window.opened_at_us or (first[0].decided_at_us if first else window.closed_at_us)
-        days = local_day(opened_at_us, zone), local_day(window.closed_at_us, zone)
-        last_day = find_last_day(*days, is_scheduled=window.closed_by == BY_GATEWAY)
+        last_day = await read_last_day(state.store, window, zone)
         entry = await state.store.books.find_closing_entry(number)
     earlier = [closed for closed in state.windows.closed.values() if closed.number < window.number]
     debts = list_debts(bank, [*earlier, window], zone)

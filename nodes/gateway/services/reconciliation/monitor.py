@@ -146,7 +146,10 @@ class BooksMonitor:
             present = await self._engine.query(partial(find_window, number=0))
             has_own_ledger = await read_closing_total(self._engine, present, bank) is None
             others = f" and {len(overdue) - 1} more" if len(overdue) > 1 else ""
-            months = f"{name_window(overdue[0], coordinator.time_zone)}{others}"
+            first = await self._engine.query(
+                lambda state: name_window(state.store, overdue[0], coordinator.time_zone)
+            )
+            months = first + others
             text = f"{bank} has left {months} unsigned for three weeks: sign under Reconciliation in the console"
             self._texts[bank, WarningCode.MONTH_UNSIGNED] = "" if has_own_ledger else text
 

@@ -1,17 +1,13 @@
 """Reads the stored signatures, and finds the windows that lack one (`nodes.core.closed_loop.signatures`)."""
 
-from datetime import date, timedelta, tzinfo
+from datetime import tzinfo
 
-from interbank.v1 import settlement_pb2
 from nodes.common.clock import clock
 from nodes.core.closed_loop.signatures import Signature, find_overdue
-from nodes.core.models import BY_GATEWAY
-from nodes.core.settlement import Window, find_last_day
+from nodes.core.settlement import Window
 from nodes.gateway.batch import GatewayState
-from nodes.gateway.services.reconciliation.books import local_day
-from nodes.presentation.reconciliation import month_of
+from nodes.gateway.services.payments.periods import read_last_day, read_month
 from nodes.storage.interface import GatewayStore
-from nodes.wire.codec import timestamp_to_proto
 
 
 async def load_signature(bank: str, number: int, state: GatewayState) -> Signature | None:
@@ -38,7 +34,9 @@ async def list_overdue(bank: str, iban: str, state: GatewayState) -> list[Window
     """Return the windows that a bank should have signed by now, oldest first."""
     closed, zone = state.windows.closed, state.coordinator.time_zone
     signatures = await load_signatures(bank, state)
-    windows = [(_find_last_day(window, zone), window) for window in closed.values() if window.until]
+    windows = [
+        (await read_last_day(state.store, window, zone), window) for window in closed.values() if window.until
+    ]
     return [
         window
         for window in find_overdue(windows, signatures, clock.now_us())
@@ -61,21 +59,7 @@ async def had_iban(store: GatewayStore, iban: str, entry: int) -> bool:
     return change is not None and change.entry <= entry
 
 
-def name_window(window: Window, zone: tzinfo, last_date: str = "") -> str:
-    """Return ``January 2027 (window 7)`` for a closed window that is a month, or else ``window 7``.
-
-    See `month_of` for ``last_date``.
-    """
-    period = settlement_pb2.Window(
-        opened_at=timestamp_to_proto(window.opened_at_us) if window.opened_at_us else None,
-        closed_at=timestamp_to_proto(window.closed_at_us),
-        closed_by=window.closed_by,
-    )
-    month = month_of(period, zone, last_date)
+async def name_window(store: GatewayStore, window: Window, zone: tzinfo) -> str:
+    """Return ``January 2027 (window 7)`` for a closed window that is a month, or else ``window 7``."""
+    month = await read_month(store, window, zone)
     return f"{month:%B %Y} (window {window.number})" if month else f"window {window.number}"
-
-
-def _find_last_day(window: Window, zone: tzinfo) -> date:
-    closed = local_day(window.closed_at_us, zone)
-    opened = local_day(window.opened_at_us, zone) if window.opened_at_us else closed - timedelta(days=1)
-    return find_last_day(opened, closed, is_scheduled=window.closed_by == BY_GATEWAY)

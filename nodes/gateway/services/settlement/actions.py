@@ -66,8 +66,12 @@ async def _describe_settlement(request: SettleWindowRequest, scope: Scope) -> De
 
 async def _read_obstacles(request: SettleWindowRequest, engine: PaymentEngine, _: Access) -> Premises:
     """Return which debts are blocked, because the approver reads that those stay open."""
-    obstacles = await engine.query(lambda state: list_obstacles(state.windows, request.number))
-    return {f"what blocks {name_debt(debt)}": bool(obstacle) for debt, obstacle in obstacles.items()}
+
+    async def read(state: GatewayState) -> Premises:
+        obstacles = list_obstacles(state.windows, request.number)
+        return {f"what blocks {name_debt(debt)}": bool(obstacle) for debt, obstacle in obstacles.items()}
+
+    return await engine.query(read)
 
 
 async def _describe_debt(request: SettleDebtRequest, scope: Scope) -> Description:

@@ -17,10 +17,10 @@ from typing import Literal
 from nodes.common.clock import clock
 from nodes.core.models import BY_GATEWAY
 from nodes.core.process_names import GATEWAY
-from nodes.core.settlement import find_last_day
 from nodes.gateway.batch import CLOCK_SKEW_MAX_US, GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
+from nodes.gateway.services.payments.periods import read_last_day
 from nodes.telemetry.audit_log import NodeItself
 
 DAY_S = 86_400
@@ -96,15 +96,9 @@ async def _is_month_closed(state: GatewayState, at_us: int) -> bool:
     last = next(reversed(state.windows.closed.values()), None)
     if last is None or last.closed_by != BY_GATEWAY:
         return False
-    opened_at_us = last.opened_at_us
-    if not opened_at_us:
-        first = await state.store.read_decisions(0, 1)
-        opened_at_us = first[0].decided_at_us if first else last.closed_at_us
-    opened, closed, day = (
-        datetime.fromtimestamp(each // 1_000_000, state.coordinator.time_zone).date()
-        for each in (opened_at_us, last.closed_at_us, at_us)
-    )
-    return find_last_day(opened, closed, is_scheduled=True) == day and (day + timedelta(days=1)).day == 1
+    zone = state.coordinator.time_zone
+    day = datetime.fromtimestamp(at_us // 1_000_000, zone).date()
+    return await read_last_day(state.store, last, zone) == day and (day + timedelta(days=1)).day == 1
 
 
 async def close_windows(engine: PaymentEngine, audit: PaymentAuditLog, schedule: Schedule) -> None:

@@ -12,6 +12,7 @@ from nodes.gateway.batch import GatewayState, close_window
 from nodes.gateway.engine import PaymentEngine
 from nodes.gateway.logs.audit_log import PaymentAuditLog
 from nodes.gateway.services.payments.lookup import find_window
+from nodes.gateway.services.payments.periods import read_last_day
 from nodes.gateway.services.payments.submitter import Submitter, actor_of
 from nodes.gateway.services.proposals.action import runs
 from nodes.gateway.services.settlement import actions
@@ -43,13 +44,13 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
     async def ListWindows(self, request: pb.ListWindowsRequest, context: Context) -> pb.ListWindowsResponse:
         """Return one page of windows, newest first."""
 
-        async def page(state: GatewayState) -> list[Window]:
+        async def page(state: GatewayState) -> list[pb.Window]:
             windows = [*state.windows.closed.values(), await find_window(state, 0)]
             older = [each for each in reversed(windows) if not request.before or each.number < request.before]
             size = min(request.page_size or _PAGE_DEFAULT, _PAGE_MAX)
-            return [await with_settlement(state, window) for window in older[:size]]
+            return [await _summary(state, await with_settlement(state, window)) for window in older[:size]]
 
-        return pb.ListWindowsResponse(windows=map(_summary, await self._engine.query(page)))
+        return pb.ListWindowsResponse(windows=await self._engine.query(page))
 
     async def GetWindow(self, request: pb.GetWindowRequest, context: Context) -> pb.GetWindowResponse:
         """Return a settlement window with each bank's position and the debts between the banks."""
@@ -122,7 +123,7 @@ class SettlementService(settlement_pb2_grpc.SettlementServiceServicer):
         )
 
 
-def _summary(window: Window) -> pb.Window:
+async def _summary(state: GatewayState, window: Window) -> pb.Window:
     closed = pb.WINDOW_STATE_SETTLED if window.settled_at_us else pb.WINDOW_STATE_CLOSED
     message = pb.Window(
         number=window.number,
@@ -139,6 +140,8 @@ def _summary(window: Window) -> pb.Window:
     for name in ("opened_at", "closed_at", "settled_at"):
         if at_us := getattr(window, f"{name}_us"):
             getattr(message, name).FromMicroseconds(at_us)
+    if window.closed_at_us:
+        message.last_date = (await read_last_day(state.store, window, state.coordinator.time_zone)).isoformat()
     return message
 
 
@@ -151,7 +154,7 @@ async def _report(state: GatewayState, number: int) -> pb.Window:
                 [(payer_bank, "within")] if payer_bank == payee_bank else [(payer_bank, "out"), (payee_bank, "in")]
             ):
                 sums[bank, flow.currency].update({f"{side}_count": flow.count, side: flow.gross_minor})
-    message = _summary(window)
+    message = await _summary(state, window)
     for (bank, currency), each in sorted(sums.items()):
         position = message.banks.add(bank=bank, currency=currency, net_minor=str(each["in"] - each["out"]))
         for side in ("out", "in", "within"):

@@ -14,6 +14,7 @@ from interbank.models import Page
 from interbank.v1.feed_pb2 import GetDailySalesRequest
 from interbank.v1.payment_pb2 import ListPaymentsRequest
 from nodes.common.clock import clock
+from nodes.core.short_references import parse_short_reference
 from nodes.web.base.i18n import _
 from nodes.web.base.pages import page
 from nodes.web.base.problems import FormError
@@ -90,6 +91,7 @@ async def find_sale(
         day=day,
         after=after,
         found=Page.from_proto(found),
+        has_namesakes=bool(found.person_names) and not parse_short_reference(text),
         names={**found.merchant_names, **found.person_names},
         back_to=found.searched_back_to if found.HasField("searched_back_to") else None,
     )

@@ -440,6 +440,7 @@ async def _show_state(
             # As in the wallet, a stall or a cashier has no Top up.
             needs_money = answer.failure == "insufficient_funds" and not session.merchant_name
             query = payment_pb2.GetBalanceRequest(include_top_up_instructions=needs_money)
+            query.include_spending_limits = answer.failure == "user_limit_exceeded"
             found = await session.call(console, query)
             funds, duplicate = Balances.from_proto(found), answer.duplicate
             # A transfer's address keeps its decline, even after the payer has topped up.
@@ -448,6 +449,7 @@ async def _show_state(
             context = {
                 "is_funded": is_funded,
                 "can_top_up": bool(found.top_up_instructions),
+                "spending_limits": found.spending_limits,
                 "payee": view.payee,
                 "is_top_up": tops_up,
                 "funds": funds,

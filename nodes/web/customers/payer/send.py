@@ -28,10 +28,8 @@ async def ask_for_recipient(
     if not payee:
         return page(request, "send.html.j2", payee="")
     account = read_account(payee, console.config)
-    if account is None or await _lacks_bank(console, session, *account):
-        message = _(
-            "There is no such account. Enter the account that is shown with the code, not an email address"
-        )
+    if account is None or await _is_missing(console, session, "@".join(account)):
+        message = _("There is no such account. Enter the account that is shown with the code, not a name")
     elif "@".join(account) == session.user + console.config.bank_suffix:
         message = _("This is your own account. You cannot pay yourself")
     else:
@@ -39,15 +37,13 @@ async def ask_for_recipient(
     return page(request, "send.html.j2", 400, payee=payee, error=FormError(message, "payee"))
 
 
-async def _lacks_bank(console: Console, session: Session, user: str, bank: str) -> bool:
-    """Return whether an account's bank does not exist. A bank may have joined since the console has started."""
-    if bank in console.config.banks:
-        return False
+async def _is_missing(console: Console, session: Session, account: str) -> bool:
+    """Return whether an account or its bank does not exist. This counts towards the limit on lookups."""
     try:
-        await session.call(console, payment_pb2.LookUpPayeeRequest(account=f"{user}@{bank}"))
+        payee = await session.call(console, payment_pb2.LookUpPayeeRequest(account=account))
     except ClientError as error:  # The approval page explains the others.
         return isinstance(error, NotFound)
-    return False
+    return payee.kind == payment_pb2.PAYEE_KIND_UNLISTED
 
 
 @router.get("/to/{account}")

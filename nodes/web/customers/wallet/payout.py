@@ -67,7 +67,7 @@ async def show_payouts(
 def _describe_state(payout: pb.Payout, zone: ZoneInfo) -> str:
     if payout.state == pb.PAYOUT_STATE_SENT and payout.sent_date:
         day = datetime.combine(date.fromisoformat(payout.sent_date), time(), zone)
-        return _("Sent on %(date)s") % {"date": format_time(day, "%Y-%m-%d")}
+        return _("Sent on %(date)s") % {"date": format_time(day, "%-d %b %Y")}
     return _(_STATES.get(payout.state, _OTHER_STATE))
 
 

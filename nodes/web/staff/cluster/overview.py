@@ -1,5 +1,6 @@
 """The Overview screen, and the live view of the cluster that it shares with the Chaos screen."""
 
+import asyncio
 import re
 import time
 from datetime import UTC, datetime
@@ -79,19 +80,22 @@ async def figures_stream(request: Request, console: CurrentStaffConsole, session
 
 @router.get("/overview/live")
 async def overview_stream(request: Request, console: CurrentStaffConsole, session: CurrentSession) -> Response:
-    """Stream updates to the Overview screen. Outside the demo, they include the office's waiting work."""
-    if console.config.demo:
-        return await stream_cluster(request, console, "overview")
-    tasks, due_s = list[attention.Task](), 0.0
+    """Stream updates to the Overview screen, including the office's waiting work."""
+    is_demo, due_s = console.config.demo, 0.0
+    tasks: list[attention.Task] | None = None
+    search: asyncio.Task[list[attention.Task]] | None = None
 
     async def fragment() -> str:
-        nonlocal tasks, due_s
-        if time.monotonic() >= due_s:
-            tasks = await attention.find_tasks(console, session)
+        nonlocal tasks, search, due_s
+        if time.monotonic() >= due_s and (console.monitor.gateway or not is_demo):
+            search = asyncio.create_task(attention.find_tasks(console, session))
             due_s = time.monotonic() + _TASKS_INTERVAL_S
+        if search:  # The demo breaks its nodes on purpose, so its picture must not wait for one.
+            await asyncio.wait([search], timeout=0 if is_demo else None)
+            tasks = search.result() if search.done() else tasks
         return render(request, "cluster.html.j2", screen="overview", **_describe(console) | {"tasks": tasks})
 
-    return await live(request, fragment)
+    return await live(request, fragment, _REFRESH_INTERVAL_S if is_demo else 1.0)
 
 
 def show_cluster(request: Request, console: StaffConsole, screen: str, **context: object) -> Response:

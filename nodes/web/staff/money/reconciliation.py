@@ -146,7 +146,10 @@ async def show_items(
             break
     context = {"choice": choice, "line": line, "items": items, "next_page_token": listed.next_page_token}
     report = await _read_report(console, session, choice)
-    return page(request, "reconciliation_items.html.j2", 200, report=report, words=words, **context)
+    changes = signatures.list_changes(report)
+    return page(
+        request, "reconciliation_items.html.j2", 200, report=report, words=words, changes=changes, **context
+    )
 
 
 @router.get("/{line}/export")

@@ -40,7 +40,7 @@ SENTENCES = [
     ("paid, one still holds it", Evidence(trace=trace(Outcome.COMMITTED), banks=[bank("ICICI", POSTED), bank("HDFC", HELD)]), "It was paid: all of its banks voted yes, and the gateway decided to commit; HDFC will post it when the decision arrives."),
     ("paid, one is down", Evidence(trace=trace(Outcome.COMMITTED), errors={"HDFC": "it does not respond"}), "It was paid: all of its banks voted yes, and the gateway decided to commit. The records of HDFC could not be read."),
     ("no funds", Evidence(trace=trace(Outcome.DECLINED, Reason.INSUFFICIENT_FUNDS)), "It was not paid: alice@ICICI had too little money available."),
-    ("no payee", Evidence(trace=trace(Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)), "It was not paid: bob@HDFC does not exist."),
+    ("no payee", Evidence(trace=trace(Outcome.DECLINED, Reason.PAYEE_ACCOUNT_NOT_FOUND)), "It was not paid: bob@HDFC did not exist."),
     ("no vote", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE)), "It was not paid: the gateway did not receive every bank's vote before the deadline."),
     ("own ledger down", Evidence(trace=trace(Outcome.DECLINED, Reason.BANK_UNAVAILABLE), banks=[bank("HDFC", bank_pb2.TRANSACTION_STATE_ABORTED, Reason.BANK_UNAVAILABLE)]), "It was not paid: HDFC voted no, because its own ledger was down, too slow, or not reconciled."),
     ("in flight", Evidence(trace=trace(Outcome.PENDING), banks=[bank("ICICI", HELD)]), "It is in flight: the gateway is waiting for the vote of HDFC."),

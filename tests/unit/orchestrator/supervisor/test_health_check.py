@@ -199,7 +199,7 @@ async def test_a_node_that_comes_back_is_found(bank, checker):
     await bank.stop()
     checker.watch(bank.port)
     result = await checker.result("error")
-    assert result["error"].startswith("UNAVAILABLE: ")
+    assert result["error"].startswith("the connection ")
     assert (result["instance"], result["is_certificate_error"]) == ("i1", False)
     await bank.start()
     await checker.result("is_ready", True)
@@ -211,12 +211,14 @@ async def test_a_node_whose_certificate_has_expired_is_reported_as_such(bank, ch
     bank.authority.leaf(bank.authority.identity(PeerKind.BANK, "HDFC"), file_name="node", days=(-3, -1))
     await bank.start()
     checker.watch(bank.port)
-    assert (await checker.result("error", "UNAVAILABLE: certificate has expired"))["is_certificate_error"]
+    assert (await checker.result("error", "the connection failed: certificate has expired"))[
+        "is_certificate_error"
+    ]
 
 
 async def test_a_server_with_the_wrong_name_is_not_trusted(bank, checker):
     checker.watch(bank.port, node="SBI")
-    assert (await checker.result("node"))["error"].startswith("UNAVAILABLE: ")
+    assert (await checker.result("node"))["error"].startswith("the connection failed: ")
 
 
 async def test_checks_continue_after_certificates_and_authority_are_replaced(bank, checker, tmp_path):

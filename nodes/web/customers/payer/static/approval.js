@@ -75,6 +75,7 @@ async function show(response, ignored) {
 async function approve(form, label) {
   history.replaceState(null, "", main().dataset.url); // After a decline, a transfer has a new address.
   hasTried = true;
+  document.querySelector(".not-paid")?.remove();
   const request = { method: "POST", body: new URLSearchParams(new FormData(form)) };
   const response = await fetchOutcome(form, form.action, request);
   if (!response) {
@@ -97,7 +98,17 @@ async function refresh() {
     if ((await status.text()) !== "closed" || isSent) return;
   } else if (state !== "waiting" && state !== "unavailable") return;
   await show(await fetchLive(url, {}, TIMEOUT_MS), [state, "unavailable"]);
-  if (hasTried && button() && !document.querySelector(".action .notice.red")) showUnanswered(button().form);
+  if (!hasTried || !button() || document.querySelector(".action .notice.red")) return;
+  // The approval's call has ended, and the gateway offers the form again only if it has no such payment.
+  if (state === "waiting" && main().dataset.state === "form") showNotPaid(button().form);
+  else showUnanswered(button().form);
+}
+
+function showNotPaid(form) {
+  const notice = Object.assign(document.createElement("p"), { className: "notice red not-paid" });
+  notice.setAttribute("role", "alert");
+  notice.textContent = form.dataset.textNotPaid;
+  form.before(notice);
 }
 
 function poll(lastAt = performance.now()) {

@@ -1,10 +1,14 @@
 """A customer reads a payout in her own language, whatever its memo says."""
 
+import re
+from pathlib import Path
+
 import pytest
 from babel import Locale
 
 from interbank import PaymentView
 from interbank.v1 import payment_pb2 as pb
+from nodes.web import customers
 from nodes.web.base.formats import describe_memo
 from nodes.web.base.i18n import current_locale
 
@@ -28,3 +32,8 @@ def test_only_a_marked_payout_is_named_in_the_readers_language(language, fields,
         assert describe_memo(PaymentView.from_proto(payment)) == shown
     finally:
         current_locale.reset(token)
+
+
+def test_the_pages_for_customers_write_no_date_in_the_format_of_the_staff():
+    templates = Path(customers.__file__).parent.glob("*/templates/*.j2")
+    assert [path.name for path in templates if re.search(r"\|time(?![(\w])|%Y-%m-%d", path.read_text())] == []

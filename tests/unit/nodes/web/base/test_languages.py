@@ -129,7 +129,7 @@ async def test_later_events_of_a_stream_keep_its_language(browser):
         ("'month'|describe_period", "calendar month", "Kalendermonat"),
         (
             "namespace(kind='deposit', is_payout=false, memo='Bank transfer of 2026-03-02')|memo",
-            "Bank transfer of 2026-03-02",
+            "Bank transfer of 2 Mar 2026",
             "Überweisung vom 02.03.2026",
         ),
         ("'open'|term", "open", "offen"),

@@ -23,3 +23,10 @@ MONTHS = "--bank=UNI", "--monthly-windows"
 def test_only_a_whole_month_of_a_single_bank_has_the_name_of_that_month(options, closed_on, name):
     times = {"opened_at": datetime(2027, 1, 1, tzinfo=UTC), "closed_at": datetime(2027, *closed_on, tzinfo=UTC)}
     assert name_window(console_options(*options), Window(number=7, closed_by="@gateway", **times)) == name
+
+
+def test_a_first_month_that_closed_late_has_the_name_of_its_last_day():
+    window = Window(
+        number=1, closed_by="@gateway", closed_at=datetime(2027, 2, 3, tzinfo=UTC), last_date="2027-01-31"
+    )
+    assert name_window(console_options(*MONTHS), window) == "January 2027"

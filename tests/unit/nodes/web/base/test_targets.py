@@ -12,7 +12,7 @@ from nodes.web.staff.app import ALL_SCREENS
 LINK = "/pay/" + "A" * 43
 NOT_PAGES = re.compile(
     r"/activate|/new-link|/activity|/send/.+|/(login|manifest|static|till|pay)\b.*"
-    r"|.*/(live|actions|attempts|today|progress|drawer|export|_new)"
+    r"|.*/(live|actions|attempts|today|progress|drawer|export|_new|about)"
 )
 
 

@@ -6,12 +6,13 @@ import io
 import json
 from contextlib import nullcontext
 from datetime import UTC, datetime
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from uuid import uuid4
 
 import pytest
 from click.testing import CliRunner
 
+import interbank
 from interbank.names import format_transaction_id, parse_transaction_id
 from interbank.v1 import member_bank_pb2 as pb
 from interbank.v1 import payment_recall_pb2
@@ -273,6 +274,39 @@ async def test_the_status_names_the_command_that_completes_an_interrupted_accept
     command = (await own.reminder("HDFC")).split("`")[1]
     await own.run("HDFC", *command.removeprefix("cluster bank recall ").split())
     assert (await own.reminders("HDFC"), own.kept()) == ([], kept)
+
+
+async def test_a_bare_acceptance_returns_only_the_amount_that_the_recall_asks_for(own):
+    paid = await own.pay()
+    await own.run("ICICI", "request", format_transaction_id(*paid.key), "--reason=wrong-amount", "--amount=0.90")
+    await own.fail_over()
+    [recall] = await own.listed()
+    assert recall.requested_minor == 90
+    with pytest.raises(FailedPrecondition):
+        await own.accept(recall, 91)
+    for _ in range(2):
+        await own.run("HDFC", "accept", recall.id)
+    assert own.kept() == 10
+
+
+async def test_a_recall_asks_for_one_amount_that_is_left_of_the_payment(scheme):
+    await scheme.refund(paid := await scheme.pay(), 40)
+    for amount_minor, error in (0, InvalidArgument), (-1, InvalidArgument), (61, FailedPrecondition):
+        with pytest.raises(error):
+            await scheme.recall(paid, amount_minor=amount_minor)
+    assert (await scheme.recall(paid, amount_minor=60)).id == (await scheme.recall(paid, amount_minor=60)).id
+    with pytest.raises(FailedPrecondition):
+        await scheme.recall(paid)
+
+
+@pytest.mark.parametrize(
+    ("error", "exit_code"),
+    [(interbank.OutcomeUnknown, 7), (interbank.NotStarted, 7), (interbank.FailedPrecondition, 1)],
+)
+def test_an_interrupted_acceptance_has_another_exit_code_than_a_refused_one(monkeypatch, error, exit_code):
+    client = Mock(call=Mock(side_effect=error("no")))
+    monkeypatch.setattr("orchestrator.cli.bank.recalls.connect", lambda **_: nullcontext(client))
+    assert CliRunner().invoke(bank_group, ["recall", "accept", "rcl_1"]).exit_code == exit_code
 
 
 async def test_the_status_asks_for_a_new_answer_when_refunds_have_left_less_than_was_accepted(scheme):

@@ -416,6 +416,17 @@ async def test_a_search_for_a_sale_examines_a_limited_number_and_skips_none(gate
     assert pages[0] == []
 
 
+async def test_a_reference_finds_a_refund_that_the_stall_has_made_but_none_of_its_purchases(gateway, shop_sales):
+    own = [
+        it.transaction
+        for it in gateway.log
+        if it.is_committed and it.transaction.payer == SHOP != it.transaction.payee
+    ]
+    for kind, is_found in (Kind.REFUND, True), (Kind.PAYMENT, False):
+        found = next(format_transaction_id(*it.key) for it in own if it.kind is kind)
+        assert (found in chain(*await find_sales(gateway, short_reference(found)))) == is_found
+
+
 async def test_a_search_for_a_receipt_checks_only_a_few_decisions(gateway, shop_sales, monkeypatch):
     monkeypatch.setattr("nodes.gateway.services.payments.search.start_scan", lambda: lambda: True)
     read_keys = AsyncMock(wraps=gateway.store.search_tables.read_keys)

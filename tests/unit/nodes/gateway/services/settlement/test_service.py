@@ -16,6 +16,7 @@ from nodes.common.tasks import cancel_all
 from nodes.core.models import Reason, Transaction
 from nodes.core.totals import Flow
 from nodes.gateway.batch import close_window
+from nodes.gateway.services.payments.payout_labels import find_month
 from nodes.gateway.services.settlement.schedule import Schedule, close_windows, parse_times
 from nodes.gateway.services.settlement.service import SettlementService
 from nodes.rpc.errors import Unavailable
@@ -78,6 +79,18 @@ async def test_after_days_of_downtime_the_schedule_closes_one_window_and_a_resta
     await gateway.engine.query(lambda state: close_window(state, "priya", time.time_ns() // 1000 - 3 * DAY_US))
     assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
     assert await closers_after_a_term(gateway) == ["priya", "@gateway"]
+
+
+async def test_a_first_month_that_closed_late_is_the_month_of_its_first_decision(gateway, monkeypatch):
+    first_us, closed_us = (
+        int(datetime.fromisoformat(f"{day}T12:00Z").timestamp()) * 10**6 for day in ("2027-01-09", "2027-02-03")
+    )
+    await gateway.engine.query(lambda state: close_window(state, "@gateway", closed_us))
+    monkeypatch.setattr(gateway.store, "read_decisions", AsyncMock(return_value=[Mock(decided_at_us=first_us)]))
+    service = SettlementService(gateway.engine, gateway.audit, Mock())
+    _, listed = (await service.ListWindows(pb.ListWindowsRequest(), None)).windows
+    month = await gateway.engine.query(lambda state: find_month(1, state))
+    assert (listed.last_date, month.isoformat()) == ("2027-01-31", "2027-01-01")
 
 
 async def test_a_month_closes_once_at_local_midnight_or_at_the_first_start_after_it(gateway, monkeypatch):

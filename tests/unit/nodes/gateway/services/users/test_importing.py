@@ -42,7 +42,7 @@ async def test_the_approver_sees_the_new_money_and_each_member_and_the_audit_log
     proposal = await desk.propose("ImportUsers", members=members, **AS_DAVE)
     ann, _, bob, _ = await steps_of(desk, proposal)
     assert (ann.name, ann.note, ann.amount_minor, bob.note) == ("Ann Quill", "ann@x.org", 700, "quill@x.org")
-    overlap, warning = warnings_of(proposal)
+    warning, overlap = warnings_of(proposal)
     assert "cy" in overlap
     assert ("12.00" in proposal.title, "bob" in warning, "ann" in await desk.gateway.users()) == (
         True,

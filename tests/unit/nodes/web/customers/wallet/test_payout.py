@@ -15,4 +15,4 @@ def test_each_state_that_a_member_sees_has_its_own_words():
 
 def test_only_a_payout_that_has_not_come_back_shows_its_booking_date():
     for state, is_shown in (pb.PAYOUT_STATE_SENT, True), (pb.PAYOUT_STATE_RETURNED, False):
-        assert ("2027-01-05" in _describe_state(pb.Payout(state=state, sent_date="2027-01-05"), ZONE)) == is_shown
+        assert ("5 Jan 2027" in _describe_state(pb.Payout(state=state, sent_date="2027-01-05"), ZONE)) == is_shown
