@@ -136,8 +136,7 @@ async def test_a_payout_run_is_sent_once_although_one_file_has_its_sum_and_anoth
     first, second = [report, camt.file_of(batch("140", "DBIT", *parts), opening="500")][::step]
     assert {*await upload(office, first)} == {State.PAYOUT_SENT}
     found = await preview(office, second)
-    # A statement that follows a report adds only that the day's balance is final.
-    assert (found.has_news, [*found.missing]) == (first is report, [])
+    assert (found.has_news, [*found.missing]) == (False, [])
     assert {*await upload(office, second)} == {State.ALREADY_RECORDED}
     stored = await office.gateway.engine.read(lambda state: state.store.tables.payouts.of_run("run"))
     assert [state_of(payout) for payout in stored] == [PayoutState.SENT] * 2
