@@ -3,8 +3,10 @@
 import asyncio
 import json
 import os
+import platform
 import shlex
 import shutil
+import ssl
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -99,6 +101,7 @@ def run_checks(folder: ClusterFolder) -> Iterator[CheckResult]:
 
     If cluster.yaml is invalid, the checks that depend on it are skipped.
     """
+    yield CheckResult("python", "ok", f"Python {platform.python_version()} with {ssl.OPENSSL_VERSION}")
     yield from _check_disks(folder)
     try:
         config = load_config(folder.config)

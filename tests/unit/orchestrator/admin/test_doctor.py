@@ -4,7 +4,9 @@ import errno
 import json
 import shlex
 import socket
+import ssl
 import subprocess
+import sys
 from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
@@ -75,6 +77,12 @@ def run(folder, *words):
 def test_a_healthy_cluster_passes(folder):
     assert problems(folder) == []
     assert run(folder).exit_code == 0
+
+
+def test_the_versions_of_python_and_openssl_are_shown_even_with_an_invalid_configuration(folder):
+    folder.config.write_text("nonsense: 1")
+    first_line = run(folder).stdout.splitlines()[0]
+    assert (sys.version.split()[0] in first_line, ssl.OPENSSL_VERSION in first_line) == (True, True)
 
 
 def test_a_real_cluster_without_scheduled_backups_is_told_so_but_a_demo_is_not(folder):
