@@ -5,7 +5,7 @@ from pathlib import Path
 from orchestrator.supervisor.unit import PACKAGED_UNIT
 
 PROGRAM = Path("/usr/lib/interbank")
-"""The virtual environment, which belongs to root."""
+"""The program and its own Python, which belong to root."""
 COMMAND = Path("/usr/sbin/cluster")
 USER = "payments"
 HOME = Path("/srv/payments")

@@ -18,6 +18,8 @@ Hosts 2 to 9 are servers. To get a site by hand, run this as root with the check
 
 import email
 import email.policy
+import os
+import platform
 import re
 import shlex
 import shutil
@@ -26,7 +28,19 @@ from collections.abc import Mapping
 from email.message import EmailMessage
 from pathlib import Path
 
-from tests.deployments.rig import CACHE, NEW, ROOT, Host, Rig, cached, download_wheels
+from tests.deployments.guide import Guide
+from tests.deployments.rig import (
+    CACHE,
+    DEBIAN_12,
+    DEBIAN_13,
+    NEW,
+    ROOT,
+    WITHOUT_PYTHON,
+    Host,
+    Rig,
+    cached,
+    download_wheels,
+)
 
 NAMES = ("pay.campus.example", "staff.campus.example")
 STORAGE = "backup@storage.example.org"
@@ -38,7 +52,8 @@ HOME = "/home/admin"
 
 _OUTSIDE_NAMES = ("acme.example.org", "storage.example.org", "smtp.example.org")
 _APT = """
-    echo 'deb [trusted=yes] file:/cache/debs ./' > /etc/apt/sources.list
+    . /etc/os-release
+    echo "deb [trusted=yes] file:/cache/$VERSION_CODENAME-debs ./" > /etc/apt/sources.list
     echo 'APT::Sandbox::User "root";' > /etc/apt/apt.conf.d/cache  # Only root can read /cache.
 """
 _PEBBLE = """{"pebble": {"listenAddress": ":14000", "managementListenAddress": ":15000", "httpPort": 80,
@@ -60,18 +75,17 @@ class Site:
 
     def __init__(self, rig: Rig) -> None:
         self.rig = rig
-        self.outside = rig.host(1)
+        self.outside = rig.host(1, system=DEBIAN_13)
         if not (rig.share / "roots/acme.crt").exists():
             self._start_outside()
 
-    def server(self, number: int) -> Server:
-        """Return server 2 to 9. At first it is empty, and has neither nginx, certbot, restic nor gpg."""
-        server = Server(self.rig, number)
+    def server(self, number: int, system: str = DEBIAN_13) -> Server:
+        """Return server 2 to 9. At first it is empty, and has neither Python, nginx, certbot, restic nor gpg."""
+        server = Server(self.rig, number, system=system)
         server.boot()
         if server.attempt("id admin").returncode:
             server.run(f"""
                 {_APT}
-                dpkg --purge nginx nginx-common restic python3-venv
                 cp /share/roots/* /usr/local/share/ca-certificates && update-ca-certificates
                 mkdir -p .config/letsencrypt /mnt/second
                 echo 'server = https://acme.example.org:14000/dir' > .config/letsencrypt/cli.ini
@@ -179,20 +193,46 @@ class Server(Host):
         self.run(f"ln -sfn nothing /share/disks/{self.number}.slot && umount --lazy /mnt/second")
 
 
-def build_package(release: str = NEW) -> Path:
-    """Return the package that `make deb` builds from a release on a test host. It is built only once."""
+def install_python(host: Host) -> None:
+    """Put the working tree into /opt/interbank, and follow the systemd guide's section on Python."""
 
-    def build(rig: Rig) -> Path:
-        download_wheels(release, "3.15" if release == NEW else "3.13", CACHE / "wheels")
-        host = rig.host(1, "plain")
-        host.check_out(release, "/root/interbank")
-        host.run(f"{_APT}\napt-get update && apt-get install -y --no-install-recommends make dpkg-dev git")
-        host.run(
-            "git init --quiet && git add --all && make deb && cp -r dist /share", "/root/interbank", timeout=900
-        )
+    def download(rig: Rig) -> Path:
+        variables = os.environ | {"CONDA_PKGS_DIRS": str(rig.share / "conda/pkgs")}
+        subprocess.run([ROOT / "requirements/install-python", "/unused", rig.share], env=variables, check=True)
+        shutil.copy(str(shutil.which("micromamba")), rig.share / "conda")
+        return rig.share / "conda"
+
+    # The hosts have no uplink, so their micromamba finds its downloads in its cache.
+    conda = cached("conda", (ROOT / f"requirements/python-{platform.machine()}.txt").read_text(), download)
+    host.write("/root/.condarc", "offline: true\npkgs_dirs: [/root/pkgs]\n")
+    host.run(f"cp -a /cache/{conda.name}/pkgs /root && cp /cache/{conda.name}/micromamba /usr/local/bin")
+    host.check_out(NEW, "/opt/interbank")
+    Guide("docs/how-to/systemd.md").run(host, "Install Python")
+
+
+def build_package(release: str = NEW) -> Path:
+    """Return the package that `make deb` builds from a release. It is built only once."""
+
+    def build_here(rig: Rig) -> Path:
+        subprocess.run([ROOT / "orchestrator/install/debian/build", rig.share / "dist"], check=True)
         return rig.share / "dist"
 
-    files = "git ls-files -zco --exclude-standard ':!tests' ':!docs' | xargs -0 sha256sum"
+    def build_on_a_host(rig: Rig) -> Path:
+        # An earlier release's package depends on the Python of the machine that builds it.
+        host = rig.host(1, "plain", DEBIAN_12 if release == WITHOUT_PYTHON else DEBIAN_13)
+        if release == WITHOUT_PYTHON:
+            install_python(host)
+        else:
+            host.run(f"{_APT}\napt-get update && apt-get install -y --no-install-recommends python3-venv")
+        download_wheels(release, "3.15" if release == WITHOUT_PYTHON else "3.13", CACHE / "wheels")
+        host.check_out(release, "/root/interbank")
+        host.run("orchestrator/install/debian/build /share/dist", "/root/interbank", timeout=900)
+        return rig.share / "dist"
+
+    files = "git ls-files -z ':!tests' ':!docs' ':!*.md' | xargs -0 sha256sum"
     inputs = subprocess.run(files, shell=True, cwd=ROOT, capture_output=True, text=True, check=False).stdout
-    (package,) = cached("package", inputs if release == NEW else release, build).glob("*.deb")
+    folder = (
+        cached("package", inputs, build_here) if release == NEW else cached("package", release, build_on_a_host)
+    )
+    (package,) = folder.glob("*.deb")
     return package

@@ -28,7 +28,13 @@ UNPACKAGED = "3.1"
 """The last release without a Debian package. Only `Host.check_out` accepts it."""
 CLIENT = PACKAGED = "3.2"
 """The oldest release whose client library must keep working, and the first one with a Debian package."""
-_COMMITS = {OLD: OLD_COMMIT, UNPACKAGED: "2830091d", CLIENT: "6b6b0ea41"}
+WITHOUT_PYTHON = "4.0"
+"""The release whose package needs a Python 3.15 on the server, at the path at which it was built."""
+_COMMITS = {OLD: OLD_COMMIT, UNPACKAGED: "2830091d", CLIENT: "6b6b0ea41", WITHOUT_PYTHON: "caec4ddb2"}
+DEBIAN_12, DEBIAN_13 = "bookworm", "trixie"
+"""The systems of empty servers, which have no Python at all."""
+_EQUIPPED = "tree"
+"""Debian 13 with Python 3.15. Docker and PostgreSQL are installed but disabled."""
 
 HERE = Path(__file__).resolve().parent
 NOW = "date -u +%FT%T.%6NZ"
@@ -74,9 +80,9 @@ class Rig:
         _make_private(RIGS)
         self.share.mkdir(parents=True, exist_ok=True)
 
-    def host(self, number: int, init: str = "systemd") -> Host:
+    def host(self, number: int, init: str = "systemd", system: str = _EQUIPPED) -> Host:
         """Return host 1 to 9, and boot it if necessary. ``init`` is "systemd", or "plain" for a kubelet."""
-        host = Host(self, number, init)
+        host = Host(self, number, init, system)
         host.boot()
         return host
 
@@ -101,16 +107,17 @@ def temporary_rig() -> Iterator[Rig]:
 
 
 class Host:
-    """A Debian 13 machine that runs commands as root. Docker and PostgreSQL are installed but disabled."""
+    """A machine that runs commands as root. It keeps the init and the system of its first boot."""
 
-    def __init__(self, rig: Rig, number: int, init: str = "systemd") -> None:
+    def __init__(self, rig: Rig, number: int, init: str = "systemd", system: str = _EQUIPPED) -> None:
         self.rig = rig
         self.number = number
         self.name = f"h{number}.test"
         self.address = f"10.77.0.{number}"
         self.directory = rig.directory / "hosts" / str(number)
-        first_init = self.directory / "init"
+        first_init, first_system = self.directory / "init", self.directory / "system"
         self._init = first_init.read_text().strip() if first_init.exists() else init
+        self.system = first_system.read_text().strip() if first_system.exists() else system
 
     def is_up(self) -> bool:
         return _capture(self.rig.command("is-up", self.number)).returncode == 0
@@ -119,8 +126,8 @@ class Host:
         """Start the host unless it is running. The first boot on a machine downloads the hosts' programs."""
         with _lock(self.rig.directory / f"{self.number}.lock"):
             if not self.is_up():
-                _download()
-                _call(*self.rig.command("up", self.number, self._init))
+                _download(self.system)
+                _call(*self.rig.command("up", self.number, self._init, self.system))
 
     def cut(self) -> None:
         """Unplug the host and kill its processes. Everything that they wrote remains, even without an fsync."""
@@ -202,10 +209,11 @@ class Host:
 # The cache
 
 
-def _download() -> None:
+def _download(system: str) -> None:
     _make_private(CACHE)
+    companions = ["base", "tools"] if system == _EQUIPPED else [f"{system}-debs"]
     with _lock(CACHE / "lock"):
-        _call(HERE / "download", CACHE)
+        _call(HERE / "download", CACHE, system, *companions)
 
 
 def _requirements(release: str) -> str:
@@ -269,6 +277,7 @@ def _docker_layers() -> Path:
 
 
 def cached(kind: str, inputs: str, build: Callable[[Rig], Path]) -> Path:
+    _make_private(CACHE)
     path = CACHE / f"{kind}-{hashlib.sha256(inputs.encode()).hexdigest()[:12]}"
     with _lock(path.with_suffix(".lock")):
         if not path.exists():

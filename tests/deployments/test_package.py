@@ -1,4 +1,7 @@
-"""An administrator follows the guides from an empty server to the loss of that server. Each test is one stage."""
+"""An administrator follows the guides from an empty server to the loss of that server. Each test is one stage.
+
+That server has Debian 12, and its successor has Debian 13.
+"""
 
 import json
 import re
@@ -16,7 +19,7 @@ from tests.deployments.package_site import (
     Site,
     build_package,
 )
-from tests.deployments.rig import NOW
+from tests.deployments.rig import DEBIAN_12, DEBIAN_13, NOW
 
 # The storage's account also stands for the administrator's other computer.
 ACCOUNTS = {"USER@STORAGE": STORAGE, "YOU@COMPUTER": STORAGE}
@@ -48,7 +51,7 @@ def site(rig):
 
 @pytest.fixture(scope="module")
 def server(site):
-    return site.server(2)
+    return site.server(2, DEBIAN_12)
 
 
 def follow(server, heading, guide=GUIDE, before=""):
@@ -109,7 +112,7 @@ def test_the_guides_need_at_most_twelve_and_five_commands():
 def test_the_package_brings_everything_that_an_empty_server_lacks(site, server):
     site.point_names_at(server)
     server.upload(build_package())
-    assert not server.attempt("command -v nginx certbot restic gpg").stdout
+    assert not server.attempt("command -v python3 python3.15 nginx certbot restic gpg").stdout
     follow(server, "Prepare the server")
     assert len(server.run("command -v nginx certbot restic gpg cluster").split()) == 5
 
@@ -231,7 +234,7 @@ def test_the_service_ships_a_payment_that_a_spare_machine_can_recover(site, serv
         known = set(site.outside.run(snapshots).split())
         wait_until(lambda: set(site.outside.run(snapshots).split()) - known)  # noqa: B023 - called at once
         pay(server)
-    spare = site.server(4)
+    spare = site.server(4, DEBIAN_12)
     fetch_and_install = RECOVERY.blocks("Recover on a new machine")[0].partition("sudo cluster")[0]
     spare.type(fetch_and_install + RECOVERY.blocks("Rehearse a recovery")[-1], ANSWERS)
     spare.cut()
@@ -241,8 +244,9 @@ def test_a_lost_machine_comes_back_with_its_logins_and_payments(site, server):
     before = balance(server)
     server.type("sudo cluster ship")
     server.cut()
-    successor = site.server(3)
+    successor = site.server(3, DEBIAN_13)
     site.point_names_at(successor)
+    assert not successor.attempt("command -v python3 python3.15").stdout
     follow(successor, "Recover on a new machine", RECOVERY)
     assert f"{before:.2f}" in browse(site, "/login", user="anna", password=PASSWORD)
     assert "olga" in successor.type("sudo cluster user ls")

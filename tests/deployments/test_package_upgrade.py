@@ -3,8 +3,6 @@
 Another server then upgrades from the package of release 3.2.
 """
 
-import json
-import re
 from datetime import datetime
 from zoneinfo import ZoneInfo
 
@@ -12,16 +10,29 @@ import pytest
 
 from nodes.core.funding.top_up import reference_of
 from nodes.core.short_references import short_reference
-from tests.deployments.guide import Guide
 from tests.deployments.package_site import HOME, NAMES, Site, build_package
+from tests.deployments.package_steps import (
+    BACKUPS,
+    INSTALL_PACKAGED,
+    MEMBERS,
+    PASSWORD,
+    STAFF,
+    YES,
+    follow,
+    go_back,
+    is_configured,
+    make_later_package,
+    pay,
+    report,
+    require_service,
+    succeed,
+    supervisor_pid,
+    version,
+)
 from tests.deployments.rig import CACHE, PACKAGED, UNPACKAGED, download_wheels
 from tests.support import camt
 
-GUIDE = Guide("docs/how-to/upgrading.md", {"apt install": "apt install -y"})
-YES = {r"\[y/n\]": "y"}
-PASSWORD = "violet tram at noon"
-MEMBERS, STAFF = (f"https://{name}" for name in NAMES)
-CAMPUS, BACKUPS = "/srv/payments/campus", "/mnt/second/payments/backups"
+CAMPUS = "/srv/payments/campus"
 AS_PAYMENTS = f"sudo -u payments --preserve-env=CLUSTER_PASSWORD env --chdir={CAMPUS}"
 
 # The commands of release 3.1's guide. Root creates .venv, because nobody else can read this host's wheels.
@@ -42,11 +53,6 @@ INSTALL_UNPACKAGED = f"""
     sudo systemctl reload nginx
     sudo cp {CAMPUS}/host/payments.service /etc/systemd/system
     sudo systemctl enable --now payments
-"""
-INSTALL_PACKAGED = f"""
-    sudo cluster install --yes --name "Campus Pay" --currency EUR --time-zone Europe/Berlin --bank UNION \\
-        --public-url {MEMBERS} --staff-public-url {STAFF} --iban {camt.IBAN} --account-holder "Student Union" \\
-        --commit-log /mnt/second/payments/commit-log --backup-directory {BACKUPS} --offsite none
 """
 MIGRATION = """
     last=$(ls nodes/storage/sqlite/migrations/gateway | tail -1)
@@ -75,61 +81,6 @@ def package(server):
     """Return the name of the working tree's package in the administrator's home."""
     server.upload(file := build_package())
     return file.name
-
-
-def make_later_package(server, package, version, change):
-    """Return the name of a copy of ``package`` in whose program the script ``change`` has run."""
-    server.run(
-        f"""
-        rm -rf /root/later && dpkg-deb --raw-extract {package} /root/later && rm /root/later/DEBIAN/md5sums
-        sed -i 's/^Version: .*/Version: {version}/' /root/later/DEBIAN/control
-        (cd /root/later/usr/lib/interbank/lib/*/site-packages\n{change})
-        dpkg-deb -Znone --build /root/later {version}.deb && rm -r /root/later
-        """,
-        cwd=HOME,
-    )
-    return f"{version}.deb"
-
-
-def follow(server, heading, block=0, **values):
-    """Type a block of the guide, in which each keyword stands for its value. Return the completed process."""
-    script = GUIDE.blocks(heading)[block]
-    for name, value in values.items():
-        script = script.replace(f"{name}.deb" if name != "VERSION" else name, value)
-    return server.try_typing(script, YES)
-
-
-def succeed(result):
-    if result.returncode:
-        pytest.fail(result.stdout)
-
-
-def version(server):
-    return server.run("dpkg-query --showformat '${Version}' --show interbank")
-
-
-def is_configured(server):
-    return server.run("dpkg-query --showformat '${db:Status-Status}' --show interbank") == "installed"
-
-
-def supervisor_pid(server):
-    return int(server.run("systemctl show --property MainPID --value payments"))
-
-
-def shell(server, line, cluster="cluster"):
-    return server.run(f"{cluster} shell -u anna -e '{line}'", env={"CLUSTER_PASSWORD": PASSWORD})
-
-
-def pay(server, cluster="cluster"):
-    """Pay €1 from Anna to the café with her password, and return her balance afterwards."""
-    shell(server, "pay cafe@UNION 1 from UNION", cluster)
-    return float(re.search(r"€([\d.]+)", shell(server, "balance UNION", cluster))[1])
-
-
-def require_service(site, server):
-    assert "all records agree" in server.run("cluster audit")
-    assert "Campus Pay" in site.outside.run(f"curl -fsS {MEMBERS}/login")
-    assert is_configured(server)
 
 
 def test_release_3_1_serves_from_a_checkout(site, server):
@@ -190,14 +141,8 @@ def test_an_upgrade_serves_and_keeps_its_backup_from_retention(site, server):
     require_service(site, server)
 
 
-def go_back(server, package, folder=CAMPUS):
-    assert follow(server, "Go back", 0, OLD=package).returncode, "the databases have been migrated"
-    succeed(follow(server, "Go back", 1, VERSION=version(server)))
-    server.run(f"rm -r {folder}/state.newer")
-
-
 def test_going_back_keeps_the_payments_that_the_old_release_can_read(site, server, package):
-    go_back(server, package)
+    go_back(server, package, CAMPUS)
     assert pay(server) == 43
     server.run("cluster backup")  # The previous backup has the later schema.
     require_service(site, server)
@@ -211,7 +156,7 @@ def test_an_upgrade_that_does_not_serve_fails_as_often_as_it_is_configured(serve
 
 
 def test_going_back_from_an_unreadable_commit_log_keeps_the_earlier_payments(site, server, package):
-    go_back(server, package)
+    go_back(server, package, CAMPUS)
     assert pay(server) == 42
     server.run("cluster backup && cluster recover --rehearse")
     require_service(site, server)
@@ -283,10 +228,6 @@ def packaged(site, server):
     return packaged
 
 
-def report(server, command):
-    return json.loads(server.attempt(f"cluster {command} -o json").stdout)
-
-
 def upload_statement(server):
     """Return how many transfers a statement with Anna's top-up of €25 credits."""
     today = datetime.now(ZoneInfo("Europe/Berlin")).date()
@@ -324,7 +265,7 @@ def test_the_upgrade_from_release_3_2_migrates_that_history(site, packaged):
 
 
 def test_going_back_to_release_3_2_keeps_the_payments_of_both_releases(site, packaged):
-    go_back(packaged, build_package(PACKAGED).name, "/srv/payments/cluster")
+    go_back(packaged, build_package(PACKAGED).name)
     assert version(packaged) == "3.2.0"
     assert pay(packaged) == 22
     require_service(site, packaged)

@@ -1,5 +1,7 @@
 """The Debian package, unpacked without being installed. tests/deployments installs it under real systemd."""
 
+import platform
+import re
 import stat
 import subprocess
 from pathlib import Path
@@ -13,6 +15,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.real_proce
 
 UNIT = "usr/lib/systemd/system/payments.service"
 PYTHON = "usr/lib/interbank/bin/python"
+_PINS = ROOT / f"requirements/python-{platform.machine()}.txt"
+PINS = dict(line.split("=")[:2] for line in _PINS.read_text().splitlines()) if _PINS.exists() else {}
 
 
 def run(*command, **options):
@@ -24,7 +28,7 @@ def run(*command, **options):
 @pytest.fixture(scope="module")
 def build(tmp_path_factory):
     """Return the directory in which the package was built, with a strict umask."""
-    require_programs("dpkg-deb")
+    require_programs("dpkg-deb", "micromamba", "readelf")
     folder = tmp_path_factory.mktemp("build")
     run(ROOT / "orchestrator/install/debian/build", folder, env=environment(TMPDIR=str(folder)), umask=0o077)
     return folder
@@ -52,13 +56,24 @@ def test_the_maintainer_scripts_parse(unpacked):
         run("sh", "-n", unpacked / "DEBIAN" / script)
 
 
-@pytest.mark.parametrize(("path", "exit_code"), [("/bin/sh", 0), ("/opt/missing/python", 1), ("/root/python", 1)])
-def test_the_package_is_not_installed_without_a_python_that_the_service_can_run(unpacked, path, exit_code):
-    script, built_with = (unpacked / "DEBIAN/preinst").read_text(), (unpacked / PYTHON).readlink()
-    assert f"'{built_with}'" in script
-    command = ["sh", "-c", script.replace(f"'{built_with}'", path), "preinst", "install"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (done.returncode, path in done.stderr) == (exit_code, bool(exit_code))
+def test_its_python_is_the_pinned_one_and_runs_no_code_from_a_home_directory(unpacked):
+    code = (
+        "import platform, site, ssl; print(platform.python_version(), ssl.OPENSSL_VERSION, site.ENABLE_USER_SITE)"
+    )
+    python, _, openssl, *_, has_user_site = run(unpacked / PYTHON, "-B", "-c", code).split()
+    assert (python, openssl, has_user_site) == (PINS["python"], PINS["openssl"], "False")
+
+
+def test_it_has_no_certificate_authorities_of_its_own(unpacked):
+    bundles = [path for path in unpacked.rglob("*") if path.name in ("cert.pem", "cacert.pem")]
+    assert [str(path.readlink()) for path in bundles] == ["/etc/ssl/certs/ca-certificates.crt"] * 2
+
+
+def test_its_copyright_file_lists_the_licence_of_everything_that_is_pinned(unpacked):
+    listed = re.findall(
+        r"^/(.*/share/licenses/.*)", (unpacked / "usr/share/doc/interbank/copyright").read_text(), re.M
+    )
+    assert {Path(path).parent.name for path in listed if (unpacked / path).is_file()} == PINS.keys() - {"pip"}
 
 
 def test_systemd_rates_the_exposure_of_the_unit_at_most_four(unpacked):
