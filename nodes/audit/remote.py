@@ -39,6 +39,7 @@ from nodes.core.history.records import (
     Chain,
     GatewayRecords,
     LogPosition,
+    PendingErrors,
     RegistryRecords,
     SummaryPage,
 )
@@ -120,7 +121,7 @@ def read_snapshot(
                 with _noting_absence(bank.bank, absent):
                     ledgers.append(nodes[bank.bank].bank_records(spool, progress, has_outbox=bank.has_own_ledger))
         if not (after and GATEWAY in after):
-            records = replace(records, await_check=stack.enter_context(_checking_derived_tables(gateway)))
+            records = replace(records, file_errors=stack.enter_context(_checking_derived_tables(gateway)))
         records = replace(records, position=LogPosition(snapshot.timeline), side_tables=side_tables)
         yield replace(records, absent=dict(sorted(absent.items())), summaries=summaries), ledgers
 
@@ -230,8 +231,8 @@ def _fetch_summaries(gateway: NodeClient) -> Iterator[bytes]:
 
 
 @contextmanager
-def _checking_derived_tables(gateway: NodeClient) -> Iterator[Callable[[], list[str]]]:
-    """Have the gateway check its derived tables. Yield a function that waits for the first page with errors."""
+def _checking_derived_tables(gateway: NodeClient) -> Iterator[PendingErrors]:
+    """Have the gateway check its derived tables, and yield the errors in the first page that has any."""
     is_abandoned = threading.Event()
 
     def check() -> list[str]:
@@ -250,7 +251,7 @@ def _checking_derived_tables(gateway: NodeClient) -> Iterator[Callable[[], list[
     with ThreadPoolExecutor(1) as thread:
         try:
             checked = thread.submit(check)
-            yield await_check
+            yield PendingErrors(await_check)
         finally:
             is_abandoned.set()
 

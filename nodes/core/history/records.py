@@ -8,8 +8,9 @@ place of an enum.
 """
 
 import json
-from collections import deque
+from collections import UserList, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any, Self
 
 from msgspec import Struct
@@ -216,6 +217,18 @@ class SummaryPage(Record, frozen=True):
     totals_until: int = 0
 
 
+class PendingErrors(UserList[str]):
+    """The result of a check that another process is still running. Looking at it waits, so look at it last."""
+
+    def __init__(self, wait: Callable[[], list[str]]) -> None:
+        self._wait = wait
+
+    @cached_property
+    def data(self) -> list[str]:  # type: ignore[override]
+        """The errors, on which all methods of the list work."""
+        return self._wait()
+
+
 class GatewayRecords(Struct, frozen=True):
     """The contents of the gateway's database."""
 
@@ -227,7 +240,7 @@ class GatewayRecords(Struct, frozen=True):
     recoveries: Sequence[Recovery] = ()
     registry: RegistryRecords = RegistryRecords()
     file_errors: Sequence[str] = ()
-    """Descriptions of any damage found in the file from which the records were read."""
+    """Descriptions of any damage found in the file from which the records were read. See `PendingErrors`."""
     windows: Sequence[Window] = ()
     side_tables: Mapping[str, Sequence[Any]] = {}
     """The rows of each of the `nodes.storage.gateway_tables.SIDE_TABLES`, which no hash chain covers.
@@ -251,11 +264,6 @@ class GatewayRecords(Struct, frozen=True):
     """The stored sums of the decisions. There are no pages if only a part of the history was read."""
     absent: Mapping[str, str] = {}
     """Maps each bank whose ledger should have been read with these records, but was not, to the reason."""
-    await_check: Callable[[], Sequence[str]] = lambda: ()
-    """A function that returns the damage that a running gateway finds in its derived tables.
-
-    The gateway checks them while the caller works on the records, so call it last. It can raise a `ClientError`.
-    """
 
     @property
     def retired(self) -> set[str]:

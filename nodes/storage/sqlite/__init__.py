@@ -6,6 +6,7 @@ tables             inserts and selects records
 gateway, bank      implement the stores; `store` contains the code that they share
 executor           runs the SQL of the API's store
 reader             reads the file of a stopped node
+file_check         checks all of such a file, in a child process if it is large
 grouping           sorts rows in a temporary file, for audits and recoveries
 """
 

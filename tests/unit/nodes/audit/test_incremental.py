@@ -30,9 +30,11 @@ def audit_now(cluster, since=None):
     """Audit a cluster whose databases are open. The checkpoint goes through JSON, as it does in a file."""
     since = since and json.decode(json.encode(since), type=AuditCheckpoint)
     after = since.heads if since else {}
-    gateway = reader.gateway_records(cluster.gateway.store._connection, Path("gateway"), after.get("gateway"))
+    gateway = reader.gateway_records(
+        cluster.gateway.store._connection, Path("gateway"), ExitStack(), after.get("gateway")
+    )
     banks = [
-        reader.bank_records(cluster.banks[name].store._connection, Path(name), name, after.get(name))
+        reader.bank_records(cluster.banks[name].store._connection, Path(name), ExitStack(), name, after.get(name))
         for name in BANKS
     ]
     return audit(gateway, banks, since=since)
@@ -86,7 +88,7 @@ def write_late_decisions(folder):
 
 
 def audit_decisions(cluster):
-    records = reader.gateway_records(cluster.gateway.store._connection, Path("gateway"))
+    records = reader.gateway_records(cluster.gateway.store._connection, Path("gateway"), ExitStack())
     return [decision for page in records.decisions() for decision in page]
 
 

@@ -129,7 +129,7 @@ def test_a_check_that_fails_or_is_abandoned_never_passes():
     with read_snapshot(endless, {"SBI": FakeNode()}) as (records, _):
         pass
     with pytest.raises(CancelledError):
-        records.await_check()
+        len(records.file_errors)
 
 
 def audit_bank_that_sends(page):
