@@ -132,6 +132,10 @@ class Contestants:
         is_latency = case.load.callers == 1 or bool(case.load.arrivals_per_s)
         return Row(case.title, slices, is_latency, self._round_trip_ms)
 
+    def list_pids(self) -> list[int]:
+        """Return the processes of all systems."""
+        return [pid for system in self._systems.values() for pid in system.pids]
+
     def describe_distance(self) -> list[str]:
         """Return a sentence about the measured round trip, unless the banks are on loopback."""
         if self._distance is None:

@@ -2,14 +2,14 @@
 
 import asyncio
 import os
+import re
 import ssl
 import statistics
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from operator import truediv
 from pathlib import Path
 
@@ -17,7 +17,6 @@ import click
 import psutil
 
 from interbank import AsyncClient
-from nodes.common.errors import CommandError
 from nodes.control.client import fetch_supervisor
 from nodes.core.process_names import GATEWAY
 from orchestrator.config.ports import reserve_port
@@ -37,6 +36,7 @@ _LOADS = {
     "2 callers": replace(_FEW_CALLERS, callers=2),
     "4 callers": _FEW_CALLERS,
     "8 callers": replace(_FEW_CALLERS, callers=8),
+    "16 callers": replace(_FEW_CALLERS, callers=16),
     "100 random arrivals/s": replace(_FEW_CALLERS, arrivals_per_s=100),
     "64 callers": replace(_FEW_CALLERS, callers=64),
     "batches of 64": replace(_FEW_CALLERS, style=CallStyle.STREAM, batch=64),
@@ -56,29 +56,32 @@ class Settings:
 
 
 @contextmanager
-def busy_cores() -> Iterator[None]:
-    """Let other programs take half of each core's time, in turns of 5 ms. Requires root."""
-    program = (
-        "import os, sys, time\nos.sched_setaffinity(0, {int(sys.argv[1])})\n"
-        "os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))\nparent = os.getppid()\n"
-        "while os.getppid() == parent:\n until = time.monotonic() + 0.005\n"
-        " while time.monotonic() < until: pass\n time.sleep(0.005)"
-    )
-    with ExitStack() as stack:
-        loops = [subprocess.Popen([sys.executable, "-c", program, str(core)]) for core in os.sched_getaffinity(0)]
-        for loop in loops:
-            stack.enter_context(loop)
-            stack.callback(loop.kill)
+def limit_cpu(pids: Iterable[int], cores: float) -> Iterator[None]:
+    """Give processes and their descendants this many cores between them, with a cgroup. Requires root."""
+    parent, limit = Path("/sys/fs/cgroup"), "cpu.max"
+    if version_1 := re.search(r":cpu(?:,cpuacct)?:/(.*)", Path("/proc/self/cgroup").read_text()):
+        parent, limit = parent / "cpu" / version_1[1], "cpu.cfs_quota_us"
+    (group := parent / f"bench-{os.getpid()}").mkdir()
+    try:
+        (group / limit).write_text(str(round(cores * 100_000)))
+        roots = list(map(psutil.Process, pids))
+        for process in (each for root in roots for each in (root, *root.children(recursive=True))):
+            with suppress(ProcessLookupError):
+                (group / "cgroup.procs").write_text(str(process.pid))
         yield
-        if any(loop.poll() is not None for loop in loops):
-            raise CommandError("the busy loops need the right to run with a real-time priority")
+    finally:
+        for member in (group / "cgroup.procs").read_text().split():
+            with suppress(ProcessLookupError):
+                (parent / "cgroup.procs").write_text(member)
+        group.rmdir()
 
 
 def compare_with_peer(settings: Settings) -> Rows:
     """Yield the rate of many callers, relative to the fair peer."""
     with ExitStack() as stack:
         contestants = Contestants(stack, settings.scratch, 0)
-        for share, machine in ("", nullcontext), (", with half of the CPU time", busy_cores):
+        half = partial(limit_cpu, [os.getpid(), *contestants.list_pids()], len(os.sched_getaffinity(0)) / 2)
+        for share, machine in ("", nullcontext), (", with half of the CPU time", half):
             for case in CASES["64"], CASES["16"]:
                 with machine():
                     slices = contestants.measure(case, settings.rounds, 1.0).slices
@@ -135,31 +138,12 @@ def compare_idle(settings: Settings) -> Rows:
     yield "The waiting nodes: CPU time without the gateway, relative to that with it", statistics.median(ratios)
 
 
-@contextmanager
-def limit_cpu(pids: list[int], share: float) -> Iterator[None]:
-    """Give some processes a ``share`` of one core between them, with a cgroup. Requires root."""
-    mount = Path("/sys/fs/cgroup")
-    is_version_1 = (mount / "cpu").is_dir()
-    (group := (mount / "cpu" if is_version_1 else mount) / f"bench-{os.getpid()}").mkdir()
-    try:
-        (group / ("cpu.cfs_quota_us" if is_version_1 else "cpu.max")).write_text(str(round(share * 100_000)))
-        for pid in pids:
-            (group / "cgroup.procs").write_text(str(pid))
-        yield
-    finally:
-        for member in (group / "cgroup.procs").read_text().split():
-            with suppress(ProcessLookupError):
-                (group.parent / "cgroup.procs").write_text(member)
-        group.rmdir()
-
-
 def count_kills(settings: Settings) -> Rows:
     """Yield how many processes of a replicated cluster are restarted while it has a twentieth of a core."""
     with TempCluster(ClusterSpec(["HDFC"], {"alice": "1"}, replicas=2), settings.scratch) as cluster:
         cluster.up()
         before = node_pids(cluster)
-        supervisor = psutil.Process(fetch_supervisor(cluster.folder.control_socket)["pid"])
-        with limit_cpu([each.pid for each in (supervisor, *supervisor.children(recursive=True))], 0.05):
+        with limit_cpu([fetch_supervisor(cluster.folder.control_socket)["pid"]], 0.05):
             time.sleep(_STARVED_S)
         yield (
             "Healthy nodes that are killed at a twentieth of a core",
