@@ -33,7 +33,7 @@ _SIBLINGS_MIN = 6
 _MANY_CALLS = 24
 _MANY_CALLS_WITHIN_S = 0.15
 """The load is light if fewer than `_MANY_CALLS` are in flight, and fewer have started within this time."""
-_IDLE_PER_SIBLING_S = 0.0001
+_IDLE_MIN_S, _IDLE_PER_SIBLING_S = 0.002, 0.0001
 _DELAY_MAX_S = 0.04
 _QUIET_S = 0.002
 """The wait ends when nothing has arrived for this long. The event loop's timers may fire up to 1 ms early."""
@@ -98,9 +98,9 @@ class CommitDelay:
         if banks < _SIBLINGS_MIN and self._is_load_light(siblings, started_s) and self._has_distant_banks():
             return
         cpu_started_s, queued = self._cpu_clock(), 0
-        idle_max_s = _IDLE_PER_SIBLING_S * siblings
+        idle_max_s = _IDLE_MIN_S + _IDLE_PER_SIBLING_S * siblings
         if is_probe:
-            idle_max_s, self._next_probe_s = max(idle_max_s, _QUIET_S), started_s + _PROBE_INTERVAL_S
+            self._next_probe_s = started_s + _PROBE_INTERVAL_S
         self._expected_calls = regulars if banks < _SIBLINGS_MIN and not is_probe else 0
         while queued < len(self._queue) and not 0 < self._expected_calls <= self._calls:
             waited_s, busy_s = self._clock() - started_s, self._cpu_clock() - cpu_started_s

@@ -122,7 +122,7 @@ async def test_the_wait_ends_when_nothing_more_arrives():
     await engine.delay.wait()
 
 
-@pytest.mark.parametrize(("busy_share", "expected_s"), [(0, 0.0024), (0.5, 0.0048), (1, 0.04)])
+@pytest.mark.parametrize(("busy_share", "expected_s"), [(0, 0.0044), (0.5, 0.0088), (1, 0.04)])
 async def test_while_payments_keep_arriving_only_a_busy_gateway_waits_long(engine, busy_share, expected_s):
     engine.call(CALLERS)
     waiting, started_s = asyncio.create_task(engine.delay.wait()), engine.now_s
