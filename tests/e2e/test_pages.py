@@ -33,9 +33,11 @@ from interbank.v1.account_pb2 import ListAccountsRequest, ReversePaymentRequest
 from interbank.v1.admin_pb2 import AddUserRequest, ListUsersRequest
 from interbank.v1.operator_pb2 import ResolveInDoubtRequest
 from interbank.v1.payment_pb2 import SESSION_SCOPE_APPROVAL, SESSION_SCOPE_CUSTOMER
+from interbank.v1.reconciliation_pb2 import ListReconciliationItemsResponse
 from interbank.v1.settlement_pb2 import GetWindowRequest
 from nodes.core.short_references import short_reference
 from nodes.http_server.statements import read_parts
+from nodes.presentation.reconciliation import line_code
 from nodes.web.base.cookie_jar import flow_cookie_name
 from nodes.web.customers.app import create_app
 from nodes.web.customers.merchant.sale import Seller
@@ -1139,7 +1141,7 @@ def test_a_transfer_tells_a_merchant_from_a_person_and_warns_of_a_missing_name(c
     named = add_user(cluster, "ROLE_CUSTOMER", display_name="Anna Schmidt", accounts=[{"bank": "ICICI"}])
     wait_until(lambda: not find_user(cluster, named).accounts[0].is_pending, "the account")
     payees = "shop@HDFC", f"{named}@ICICI", f"{newcomer}@ICICI", "nobody@ICICI"
-    pages = [open_transfer(visit("alice"), payee) for payee in payees]
+    pages = [visit("alice").get(f"/send/{payee}~{uuid4()}") for payee in payees]
     assert [page.attribute(".payee", "data-kind") for page in pages] == [
         "merchant",
         "person",
@@ -1970,6 +1972,11 @@ def test_a_merchant_finds_her_own_sales_by_reference_or_by_the_name_that_she_is_
     others = [short_reference(payment.transaction_id) for payment in (elsewhere, spent)]
     for text in ("Schmidt", "Anna Meier", "", ".", *others):
         assert find(text) == [], text
+    pages = [stall.get("/account/takings/search", q=text) for text in ("Anna Sauer", reference)]
+    assert [bool(page.select("#namesakes")) for page in pages] == [True, False]
+    refund = client.refund(paid.transaction_id, amount_minor=1)
+    assert find(short_reference(refund.transaction_id)) == [refund.transaction_id]
+    assert "₹0.01" in stall.get("/account/takings/search", q=reference).texts(".found .badge")[0]
     assert stall.get("/account/takings/search", q="a" * 101).status == 400
 
 
@@ -2236,7 +2243,7 @@ def test_a_secured_and_disabled_members_page_offers_a_new_login_in_one_form(clus
 def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cluster, visit, newcomer):
     dave, url = visit("dave"), f"/users/{newcomer}"
     outdated = dave.get(f"{url}/leave").form(reason="graduated")
-    cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1.23", "INR")
+    paid = cluster.alice.pay("alice@ICICI", f"{newcomer}@ICICI", "1.23", "INR")
     assert outdated.submit().select(".notice.red")
     assert not dave.get(url).select("#task")
     form = dave.get(f"{url}/leave").form(reason="graduated")
@@ -2245,8 +2252,21 @@ def test_the_amount_to_pay_a_leaving_member_appears_only_once_it_is_withdrawn(cl
     assert form.submit().status == 200
     [payout] = dave.get(url).texts("#payouts li")
     assert ("₹101.23" in payout, balance(cluster, f"{newcomer}@ICICI")) == (True, 0)
+    assert dave.get("/users", q=newcomer).texts("tbody .badge")[0] == "left"
+    reversal = dave.get(f"/reversals/{paid.transaction_id}")
+    assert (len(reversal.select("#closed")), reversal.select(POST_FORMS)) == (1, [])
     cluster.run("user", "set", newcomer, "--per-day=5", "--reason=tidying")
     assert dave.get(url, verb="enable").select("#left"), "a later change does not hide the departure"
+
+
+def test_a_cashier_is_listed_as_such_and_is_not_asked_for_an_iban_when_she_leaves(visit, desk, trader):
+    dave, names = visit("dave"), (desk[0], trader[0])
+    assert [bool(dave.get(f"/users/{name}/leave").select("[name=iban]")) for name in names] == [False, True]
+    assert ["cashier" in dave.get("/users", q=name).texts("tbody td") for name in names] == [True, False]
+
+
+def test_the_page_of_the_api_keys_leads_to_the_reference_of_the_api(cluster, visit):
+    assert visit("shop").get("/account/api-keys").attribute(".api-address a", "href") == f"{cluster.api_url}/docs"
 
 
 def test_the_members_of_a_pasted_list_leave_except_those_who_cannot(cluster, visit, newcomer):
@@ -2492,6 +2512,22 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
     assert without_debts.texts("main .badge") == ["closed"]
     assert not without_debts.select(".badge.amber, [hx-post$=settle]")
     assert not dave.get("/settlement").select(".badge.amber")
+
+
+def test_the_last_item_of_a_signed_line_leads_to_the_line_that_has_its_resolved_items(cluster, visit, monkeypatch):
+    def resolve_later(figures):
+        figures.present.CopyFrom(figures)
+        for line in figures.present.lines:
+            line.amount_minor += 5 * (line.code in map(line_code, ("waiting_credits", "other_credits")))
+
+    async def list_sum(*_):
+        yield ListReconciliationItemsResponse(items=[{"kind": "RECONCILIATION_ITEM_KIND_CHANGED_SINCE_SIGNED"}])
+
+    monkeypatch.setattr("nodes.web.staff.money.reconciliation._read_items", list_sum)
+    with cluster.gateway.intercepting("GetReconciliation", edit=resolve_later):
+        page = visit("eve").get("/reconciliation/waiting_credits", bank="HDFC")
+    paths = [urlsplit(link.get("href")).path for link in page.select("td.memo a")]
+    assert paths == ["/reconciliation/other_credits", "/reconciliation"]
 
 
 def test_the_reconciliation_says_if_its_two_ways_disagree_and_offers_the_other_banks_if_one_is_down(

@@ -166,15 +166,14 @@ def test_staff_can_neither_pay_nor_receive(cluster, open_page):
 
 
 @pytest.mark.ci
-def test_a_mistyped_payee_can_be_corrected_from_the_approval_page(cluster, open_page):
+def test_a_mistyped_payee_can_be_corrected_in_its_field(cluster, open_page):
     member = open_page(cluster, "alice", "/send", **PHONE)
     member.locator("[name=payee]").fill("sohp@HDFC")
     check_step(member, "14-member-recipient")
     member.keyboard.press("Enter")
     expect(member.locator(".notice.red")).to_be_visible()
     check_step(member, "15-member-mistyped")
-    member.get_by_role("link", name="Anderen Empfänger wählen").click()
-    member.get_by_role("textbox", name="An", exact=True).fill("shop@HDFC")
+    member.locator("[name=payee]").fill("shop@HDFC")
     member.keyboard.press("Enter")
     expect(member.locator("[data-kind=merchant]")).to_contain_text("shop@HDFC")
 

@@ -305,7 +305,8 @@ def test_a_payer_learns_why_she_cannot_pay_herself_or_an_email_address(cluster):
     desk = log_in(cluster, "desk")
     assert "yourself" in desk.get("/send", payee="desk@HDFC").follow().text
     assert read_explanation(desk.get("/send", payee="jonas@gmail"))[0] == "payee"
-    assert "does not exist" in read_text(desk.get("/to/jonas@gmail").follow().form(amount="1").submit())
+    unknown = desk.get("/to/jonas@gmail").follow()
+    assert (len(unknown.select(".notice.red")), unknown.select("form.approval")) == (1, [])
 
 
 def test_staff_may_write_a_decimal_comma(cluster):

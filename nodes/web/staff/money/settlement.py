@@ -206,7 +206,7 @@ async def settle_debt(
 
 def _already_settled(noun: str, actor: str, reference: str) -> FormError:
     return FormError(
-        f"{actor} had already settled this {noun}, with the reference “{reference}”. Your reference was not"
+        f"this {noun} was already settled by {actor}, with the reference “{reference}”. Your reference was not"
         " recorded. Reload the page to see the window as it is now",
         "reference",
     )

@@ -19,7 +19,7 @@ from nodes.http_server.gateway import Proposed
 from nodes.presentation.payouts import count_open
 from nodes.web.base.forms import errors_in_form
 from nodes.web.base.pages import load_page, page, receipt
-from nodes.web.base.sessions import CurrentSession, Session
+from nodes.web.base.sessions import CurrentSession, Session, requires_role_for
 from nodes.web.base.state import Console, CurrentConsole
 from nodes.web.staff.members.users import find_user
 from nodes.web.staff.money.payouts import read_evidence
@@ -96,7 +96,7 @@ async def list_proposals(request: Request, console: CurrentConsole, session: Cur
     return page(request, "proposals.html.j2", listed=proposals, waiting_proposals=waiting, link=_link)
 
 
-@router.get("/about")
+@router.get("/about", dependencies=[requires_role_for(pb.ListProposalsRequest)])
 async def list_open_proposals(
     request: Request, console: CurrentConsole, session: CurrentSession, subject: Annotated[list[str], Query()]
 ) -> Response:
