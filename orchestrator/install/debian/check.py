@@ -66,7 +66,7 @@ def find_python_problems(root: Path, required: str) -> Iterator[str]:
     """Yield a sentence for each reason why the Python under ``root`` cannot run the program."""
 
     def run(code: str) -> list[str]:
-        command = [root / PROGRAM / "bin/python", "-I", "-B", "-c", code]
+        command = [str(root / PROGRAM / "bin/python"), "-I", "-B", "-c", code]
         done = subprocess.run(command, env={}, capture_output=True, text=True, check=True)  # noqa: S603
         return done.stdout.splitlines()
 
