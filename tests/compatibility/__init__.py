@@ -6,7 +6,7 @@
     openapi.json.gz          the OpenAPI document
     cluster.yaml users.json  the configuration of the recorded cluster
     sqlite/ postgresql/      its databases: the files, and the dumps after a move to PostgreSQL
-    outbox.db.gz             an outbox with a committed payment, and one whose outcome is unknown
+    outbox.db.gz             an outbox with a committed payment, one whose outcome is unknown, and from 5.0 a group
     recovery/                its commit log and its backups, without private keys
     responses.json.gz        its HTTP API's responses by path, the facts of `treasury` and `books`, and API keys
     lost-machine/            another cluster's key files, with test keys, and its restic repository

@@ -2,9 +2,12 @@
 
 from collections import Counter
 
+import pytest
+
+from interbank import IdempotencyConflict
 from interbank.v1 import feed_pb2, feed_pb2_grpc
 from tests.compatibility import books, treasury
-from tests.compatibility.recording import deposit_statement, log_in, undo_sale
+from tests.compatibility.recording import GROUPED_FILE, deposit_statement, log_in, undo_sale
 
 
 def has_closed_loop(recording):
@@ -25,6 +28,16 @@ def assert_has_display_names(alice, *, is_whole=True):
     assert alice.look_up_payee("bob@HDFC").name == "Bob M."
     if is_whole:
         assert alice.look_up_payee("frank@HDFC").name == "Frank Ö."
+
+
+def assert_groups_continue(alice, recording, items):
+    """``items`` are the outbox's groups. Releases before 5.0 had none."""
+    if int(recording.name.partition(".")[0]) >= 5:
+        [again] = (alice.send_group(item.request) for item in items)
+        assert (again.replayed, again.failed_leg) == (True, 1)
+        assert alice.pay_file(GROUPED_FILE, "shares", all_or_nothing=True).replayed == 2
+        with pytest.raises(IdempotencyConflict):
+            alice.pay_file(GROUPED_FILE, "shares")
 
 
 def assert_closed_loop_continues(cluster, till):

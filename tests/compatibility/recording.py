@@ -79,6 +79,9 @@ def payment_file(currency: str) -> bytes:
     return f"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,{currency},INV-18\n".encode()
 
 
+GROUPED_FILE = b"payer,payee,amount\nalice@ICICI,bob@HDFC,0.03\nalice@ICICI,bob@SBI,0.04\n"
+
+
 def pay(customer: Customer, key: str, currency: str):
     body = RENT | {"currency": currency, "memo": "café", "end_to_end_id": "INV-17"}
     return customer.post("/v1/payments", json=body, headers={"Idempotency-Key": key}).raise_for_status()
@@ -166,6 +169,7 @@ def _make_history(cluster: RunningCluster) -> dict:
             assert client.pay_many([request])[0].outcome == "committed"
             if key == "known":
                 outbox.settle(item, OutboxState.COMMITTED, "")
+        _pay_groups(client, outbox)
         cluster.run("user", "set", "bob", "--display-name", "Bob Müller", "--contact", "bob@campus.example")
         cluster.run("user", "add", "desk", "--invite", "--account", "HDFC", "--merchant", "Desk", "--cashier")
         assert len(deposit_statement(cluster)["credited"]) == 1
@@ -188,6 +192,17 @@ def _make_history(cluster: RunningCluster) -> dict:
     responses["books"] = books.observe(cluster, is_whole=True)
     cluster.run("down")
     return responses | {"open_authorization": str(UUID(bytes=still_open.payment_id)), "checkout": checkout}
+
+
+def _pay_groups(alice: interbank.Client, outbox: Outbox) -> None:
+    """Pay a file all or nothing, and leave a declined group in the outbox with an unknown outcome."""
+    assert alice.pay_file(GROUPED_FILE, "shares", all_or_nothing=True, force=True).committed == 2
+    legs = [
+        interbank.PaymentOrder.create("alice@ICICI", "bob@HDFC", amount, CURRENCY) for amount in ("0.06", "900")
+    ]
+    order = interbank.GroupOrder.create(legs, idempotency_key="too much")
+    outbox.mark_sent(outbox.save("alice", order))
+    assert alice.send_group(order).failed_leg == 1
 
 
 def _go_back(cluster: RunningCluster) -> None:
