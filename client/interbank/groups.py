@@ -231,7 +231,8 @@ def _check_leg(leg: PaymentOrder, first: PaymentOrder) -> list[tuple[str, str]]:
         violations.append(("payer_account", f"must be {first.payer_account}, because a group has one payer"))
     if leg.currency != first.currency:
         violations.append(("currency", f"must be {first.currency}, because a group has one currency"))
-    if leg.idempotency_key or leg.has_own_key:  # The caller would rely on a key that prevents no second payment.
+    # The caller would rely on a key that prevents no second payment.
+    if leg.idempotency_key or hasattr(leg, "_has_own_key"):
         violations.append(("idempotency_key", "must be omitted, because the group's key applies to all legs"))
     return violations
 
