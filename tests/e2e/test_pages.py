@@ -2516,7 +2516,7 @@ def test_a_window_is_closed_once_and_is_reported_as_settled_only_if_no_debt_rema
 
 def test_the_last_item_of_a_signed_line_leads_to_the_line_that_has_its_resolved_items(cluster, visit, monkeypatch):
     def resolve_later(figures):
-        figures.present.CopyFrom(figures)
+        figures.present.ParseFromString(figures.SerializeToString())
         for line in figures.present.lines:
             line.amount_minor += 5 * (line.code in map(line_code, ("waiting_credits", "other_credits")))
 
