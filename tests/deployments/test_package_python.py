@@ -71,6 +71,7 @@ def test_the_package_of_release_4_0_serves_with_a_python_of_the_servers_own(site
         echo '{PASSWORD}' | cluster user add anna --account UNION
         cluster user add cafe --invite --account UNION --merchant Café
         cluster account deposit anna@UNION 50 --id cash-1 --reason cash
+        cluster keys save /root/keys.tar.gz
     """)
     assert (interpreter(server), pay(server)) == (OWN, 49)
 
