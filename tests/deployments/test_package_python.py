@@ -107,7 +107,7 @@ def test_a_rebuilt_package_of_the_same_version_replaces_the_openssl_that_doctor_
     assert shown() == [pins["python"], pins["openssl"]]
     later = re.sub(r"\d", "9", pins["openssl"])
     change = f"sed -i 's/OpenSSL {pins['openssl']}/OpenSSL {later}/' ../../libcrypto.so.3"
-    pid, rebuilt = supervisor_pid(server), make_later_package(server, "90.deb", "90", change)
+    pid, rebuilt = supervisor_pid(server), make_later_package(server, build_package().name, "90", change)
     succeed(follow(server, "Install security updates", 1, NEW=rebuilt))
     assert (shown(), supervisor_pid(server) != pid) == ([pins["python"], later], True)
 
