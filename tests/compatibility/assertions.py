@@ -82,7 +82,7 @@ def assert_closed_window_can_be_signed(cluster):
 
 
 def _assert_same_books(recorded, found, *, is_closed):
-    """Allow only the changes of figures that the changelog of 4.0 explains."""
+    """Allow only the changes of figures that the upgrade guide explains for 3.2."""
     then, now = _read_figures(recorded), _read_figures(found)
     if is_closed:
         then["CASH_IN_OFFICE"] += then.pop("CASH_IN_DRAWERS")

@@ -22,7 +22,7 @@ _SIGN = "--sign", "--allow-unresolved", "--yes", "--by=dave"
 
 
 def write_before_backup(cluster: RunningCluster) -> None:
-    """Settle window 3, and sign it. The real account must have a balance of 50, and keeps it."""
+    """Settle window 3, and sign window 2. The real account must have a balance of 50, and keeps it."""
     today = datetime.now(UTC).date()
     day = str(today - timedelta(days=1))
     entries = [camt.booking(day, *entry) for entry in (("0.20", "ICICI"), ("3", "grant"), ("-3.20", "rent"))]
@@ -36,23 +36,23 @@ def write_before_backup(cluster: RunningCluster) -> None:
                 gateway.call(bank_statement_pb2.ResolveTransferRequest(id=transfer.id, disposition=answer, **_WHY))
         [rescued] = gateway.call(cash_pb2.ListRescuedRequest()).transactions
     cluster.run("account", "mark-cash", rescued.transaction_id, "--reason=receipt 17")
-    cluster.run("books", "3", "--bank=HDFC", *_SIGN)
+    cluster.run("books", "2", "--bank=HDFC", *_SIGN)
     cluster.run("bank", "recall", "refuse", _recall_payment(cluster), "--reason=Goods delivered", "--bank=HDFC")
 
 
 def write_after_backup(cluster: RunningCluster) -> None:
-    """Sign another window, and return a part of a recalled payment."""
-    cluster.run("books", "2", "--bank=HDFC", *_SIGN)
-    recall_id = _recall_payment(cluster)
+    """Sign window 3, and return a part of a recalled payment."""
+    cluster.run("books", "3", "--bank=HDFC", *_SIGN)
+    recall_id = _recall_payment(cluster, "--amount=0.04")
     cluster.run("bank", "recall", "accept", recall_id, "--amount=0.04", "--bank=HDFC")
     cluster.run("recall", "confirm", recall_id, "--reason=HDFC has confirmed it", "--by=dave")
 
 
-def _recall_payment(cluster: RunningCluster) -> str:
+def _recall_payment(cluster: RunningCluster, *options: str) -> str:
     with cluster.client("alice") as alice:
         paid = alice.pay("alice@ICICI", "bob@HDFC", "0.05", "EUR")
     terms = "--reason=wrong-amount", "--note=Zu viel für den Kaffee", "--bank=ICICI"
-    return cluster.report("bank", "recall", "request", paid.transaction_id, *terms)["id"]
+    return cluster.report("bank", "recall", "request", paid.transaction_id, *terms, *options)["id"]
 
 
 def observe(cluster: RunningCluster, *, is_whole: bool) -> dict:
@@ -64,8 +64,10 @@ def observe(cluster: RunningCluster, *, is_whole: bool) -> dict:
         }
         for recall in gateway.call(ListPaymentRecallsRequest()).recalls:
             facts[recall.id] = recall
-        for window in (3, 2) if is_whole else (3,):
+        for window in 3, 2:
             signed = gateway.call(GetReconciliationRequest(bank="HDFC", window=window), deadlines.slow_call_s)
-            facts[f"signature {window}"] = signed.signature
-            facts |= {f"line {line.code} of {window}": line for line in signed.lines}
+            if is_whole or signed.HasField("signature"):  # Release 4.0 signed them in the other order.
+                facts[f"signature {window}"] = signed.signature
+                facts |= {f"line {line.code} of {window}": line for line in signed.lines}
+        assert any(name.startswith("signature") for name in facts)
     return {name: MessageToDict(message, preserving_proto_field_name=True) for name, message in facts.items()}

@@ -79,7 +79,7 @@ def payment_file(currency: str) -> bytes:
     return f"payer,payee,amount,currency,end_to_end_id\nalice@ICICI,bob@HDFC,0.20,{currency},INV-18\n".encode()
 
 
-GROUPED_FILE = b"payer,payee,amount\nalice@ICICI,bob@HDFC,0.03\nalice@ICICI,bob@SBI,0.04\n"
+GROUPED_FILE = b"payer,payee,amount\nalice@ICICI,bob@HDFC,0.03\nalice@ICICI,bob@ICICI,0.04\n"
 
 
 def pay(customer: Customer, key: str, currency: str):
