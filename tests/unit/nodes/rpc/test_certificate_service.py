@@ -39,6 +39,9 @@ class StalledReplica:
 
         return call
 
+    def get_state(self):
+        return grpc.ChannelConnectivity.READY
+
     async def close(self):
         pass
 
