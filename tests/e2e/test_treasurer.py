@@ -156,7 +156,9 @@ def assert_a_late_fee_changes_only_the_present(campus, page):
     assert amounts(page, "changes") == ["-€113.15"]
     assert_prints_on_one_sheet(page)
     look_at(page, "reconciliation-signed")
-    expect(open_items(page, "other_debits").last).to_contain_text(re.compile("Changed since.* €1.25", re.DOTALL))
+    expect(open_items(page, "other_debits").last).to_contain_text(
+        re.compile("after the signature.* €1.25", re.DOTALL)
+    )
     look_at(page, "reconciliation-signed-items")
 
 
