@@ -4,7 +4,6 @@ Without a bound, every payment would wait until its deadline had nearly passed. 
 payments whose callers have given up.
 """
 
-import math
 from collections import deque
 
 from interbank.errors import ResourceExhausted
@@ -12,6 +11,8 @@ from interbank.errors import ResourceExhausted
 BACKLOG_MIN = 4096
 """The gateway works on this many payments of a stream at once, so fewer do not wait for each other."""
 _MEASURED_MIN_S, _MEASURED_MAX_S = 0.5, 3.0
+_STALL_S = 2.0
+_REMEMBERED_S = 10.0
 
 
 class Overloaded(ResourceExhausted):
@@ -27,23 +28,38 @@ class Overloaded(ResourceExhausted):
 
 
 class Throughput:
-    """The recent rate at which results have arrived while payments were pending."""
+    """The best recent rate at which results have arrived during a backlog.
+
+    Without a backlog, the rate shows only how fast the program pays. A stall, such as a failover, says nothing
+    about the rate that follows it.
+    """
 
     def __init__(self) -> None:
-        self.results = 0
+        self.results = self._sampled_results = 0
         self._samples: deque[tuple[float, int]] = deque()
+        self._estimates: deque[tuple[float, float]] = deque()
         self._seconds_per_result = 0.0
 
-    def sample(self, now_s: float) -> None:
-        """Note how many ``results`` have arrived. Call this regularly while payments are pending."""
+    def sample(self, now_s: float, pending: int) -> None:
+        """Note how many ``results`` have arrived. Call this regularly while payments are ``pending``."""
+        has_progress, self._sampled_results = self.results > self._sampled_results, self.results
+        is_stalled = not has_progress and self._samples and now_s - self._samples[-1][0] >= _STALL_S
+        if is_stalled or pending < BACKLOG_MIN // 2:  # Refusals can hold a backlog just below the minimum.
+            self._samples.clear()
+        elif has_progress:
+            self._measure(now_s)
+        while self._estimates and now_s - self._estimates[0][0] > _REMEMBERED_S:
+            self._estimates.popleft()
+        self._seconds_per_result = min((seconds for _, seconds in self._estimates), default=0.0)
+
+    def _measure(self, now_s: float) -> None:
         self._samples.append((now_s, self.results))
         while len(self._samples) > 1 and now_s - self._samples[1][0] >= _MEASURED_MAX_S:
             self._samples.popleft()
         since_s, earlier = self._samples[0]
-        if now_s - since_s >= _MEASURED_MIN_S and self.results:
-            arrived = self.results - earlier
-            self._seconds_per_result = (now_s - since_s) / arrived if arrived else math.inf
+        if now_s - since_s >= _MEASURED_MIN_S:
+            self._estimates.append((now_s, (now_s - since_s) / (self.results - earlier)))
 
     def estimate_wait_s(self, pending: int) -> float:
-        """Return how long a payment waits behind ``pending`` others. It is 0 until the rate is known."""
+        """Return how long a payment waits behind ``pending`` others. It is 0 while the rate is unknown."""
         return pending * self._seconds_per_result if pending >= BACKLOG_MIN else 0.0

@@ -141,7 +141,7 @@ class Batcher:
         self._expiry_timer = loop.call_later(_EXPIRY_INTERVAL_S, self._expire_pending) if self._pending else None
         self._connection.refresh_channel()
         now = loop.time()
-        self._throughput.sample(now)
+        self._throughput.sample(now, len(self._pending))
         for pending in [pending for pending in self._pending.values() if pending.deadline <= now]:
             pending.resolve(DeadlineExceeded(f"the gateway did not respond in time at {self._connection.address}"))
             if not pending.is_sent:

@@ -301,15 +301,44 @@ async def test_a_payment_that_cannot_be_sent_in_time_is_refused_at_once_but_a_pe
     paying.cancel()
 
 
-def test_the_wait_is_estimated_from_the_recent_results_and_only_for_a_backlog():
-    throughput = backlog.Throughput()
-    throughput.sample(0.0)
-    assert throughput.estimate_wait_s(100_000) == 0, "a first burst is admitted"
-    for second in range(1, 10):
-        throughput.results += 1000 if second < 5 else 2000
-        throughput.sample(second)
-    assert throughput.estimate_wait_s(10_000) == 5
+async def test_pay_many_retries_a_payment_that_was_refused(client, gateway, monkeypatch):
+    estimates = [100.0]
+    monkeypatch.setattr(backlog.Throughput, "estimate_wait_s", lambda *_: estimates.pop() if estimates else 0.0)
+    paying = asyncio.ensure_future(client.pay_many([request(1)]))
+    await until(lambda: paying.done() or (gateway.streams and gateway.streams[0].sent))
+    assert not paying.done()
+    gateway.streams[0].answer()
+    assert [each.outcome for each in await paying] == ["committed"]
+
+
+def estimate_waits(*phases: tuple[float, int, int]) -> list[float]:
+    """Return the wait behind 10,000 payments at each sample. A phase is seconds, results a second, and pending."""
+    throughput, waits = backlog.Throughput(), []
+    for seconds, rate, pending in phases:
+        for _ in range(round(seconds * 10)):
+            throughput.results += rate // 10
+            throughput.sample(len(waits) / 10, pending)
+            waits.append(throughput.estimate_wait_s(10_000))
     assert throughput.estimate_wait_s(backlog.BACKLOG_MIN - 1) == 0
+    return waits
+
+
+@pytest.mark.parametrize(("earlier", "recent"), [(1000, 2000), (2000, 1000)])
+def test_the_wait_is_estimated_from_the_recent_results(earlier, recent):
+    waits = estimate_waits((5, earlier, 10_000), (15, recent, 10_000))
+    assert waits[0] == 0, "a first burst is admitted"
+    assert (waits[6], waits[-1]) == pytest.approx((10_000 / earlier, 10_000 / recent))
+
+
+@pytest.mark.parametrize("stall_s", [1, 2.5, 5, 20])
+@pytest.mark.parametrize("pending_before", [10, 5000])
+def test_a_stall_does_not_pass_for_a_slow_gateway(stall_s, pending_before):
+    waits = estimate_waits((5, 2000, pending_before), (stall_s, 0, 5000), (5, 2000, 5000))
+    assert max(waits) == pytest.approx(5)
+
+
+def test_a_program_that_has_paid_slowly_does_not_pass_for_a_slow_gateway():
+    assert max(estimate_waits((5, 50, 1), (5, 2000, 10_000))) == pytest.approx(5)
 
 
 async def test_a_payment_that_timed_out_before_it_was_sent_is_sent_only_if_requested_again(client, gateway):
