@@ -130,3 +130,18 @@ async def test_decisions_that_arrive_after_a_revocation_are_not_applied(gateway)
     assert not receive_decisions.called
     await client.inquire()
     assert receive_decisions.called
+
+
+async def test_a_caller_that_has_waited_for_an_old_channel_gets_an_open_one(gateway):
+    async def drop_the_new_channel(_):
+        gateway.channels[1].get_state.return_value = grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        running = asyncio.create_task(client.run("HDFC", "localhost:1", lambda: True))
+        await until(lambda: gateway.channels[1].close.called)
+        await cancel_all(running)
+
+    server = SimpleNamespace(tls=certificate())
+    client = client_with(server=server)
+    (await client._current_channel()).close.side_effect = drop_the_new_channel
+    server.tls = certificate()
+    assert await client._current_channel() is gateway.channels[-1]
+    assert not gateway.channels[-1].close.called
