@@ -228,6 +228,9 @@ class PendingErrors(UserList[str]):
         """The errors, on which all methods of the list work."""
         return self._wait()
 
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.data)  # The inherited method would take an `IndexError` of the check for the end.
+
 
 class GatewayRecords(Struct, frozen=True):
     """The contents of the gateway's database."""

@@ -132,6 +132,12 @@ def test_a_check_that_fails_or_is_abandoned_never_passes():
         len(records.file_errors)
 
 
+def test_a_crash_of_the_check_does_not_pass_for_the_end_of_its_errors():
+    crashing = gateway_that_checks([].pop)
+    with read_snapshot(crashing, {"SBI": FakeNode()}) as records, pytest.raises(IndexError):
+        audit(*records)
+
+
 def audit_bank_that_sends(page):
     bank = FakeNode(ReadRecords=lambda *_: pb.ReadRecordsResponse(page=page))
     with read_snapshot(FakeNode(bank_head=bank_pb2.ChainHead(last_sequence=1)), {"SBI": bank}) as records:

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import apsw
 import pytest
+from msgspec import DecodeError
 from msgspec.structs import replace
 
 from nodes.core.history.hash_chain import HashChain
@@ -73,3 +74,11 @@ def test_a_check_that_is_killed_does_not_pass_and_an_abandoned_one_ends(database
     with database.read_gateway():
         pass
     assert children[1].returncode
+
+
+@pytest.mark.parametrize("program", ["raise MemoryError", "pass"])
+def test_a_check_that_crashes_or_says_nothing_does_not_pass(database, monkeypatch, program):
+    popen = subprocess.Popen
+    monkeypatch.setattr(subprocess, "Popen", lambda command, **it: popen([command[0], "-c", program], **it))
+    with database.read_gateway() as records, pytest.raises((DatabaseError, DecodeError)):
+        list(records.file_errors)
