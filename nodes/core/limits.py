@@ -83,7 +83,7 @@ class Limiter:
         self.recalled: Mapping[str, Collection[str]] = {}
         """By bank, the accounts whose top-ups may have been recalled. An empty string stands for all accounts.
 
-        It must be up to date for the bank of each request that `is_cash_payout`.
+        It must be up to date for the bank of each transaction that `is_cash_payout` when `admit` checks it.
         """
         self.api_keys: Mapping[str, Mapping[str, int]] = {}
         """The daily limit of each API key, by user and then by key ID.

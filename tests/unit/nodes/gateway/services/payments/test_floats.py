@@ -1,9 +1,14 @@
 """A cashier's float pays no stall, because her drawer would then show cash that never came in."""
 
+from unittest.mock import patch
+
 import pytest
 
-from nodes.core.models import Reason
+from interbank.v1 import bank_pb2
+from nodes.core.models import Reason, Vote, VoteKind
+from nodes.wire.codec import votes_to_proto
 from tests.support.gateway.calling import approval, payment
+from tests.support.timing import until
 
 WHY = {"actor": "eve", "memo": "wrong stall"}
 CASHIER = {"name": "Desk", "is_cashier": True}
@@ -96,3 +101,24 @@ async def test_an_open_recall_stops_every_new_way_into_a_float_but_no_replay(ser
     ).reason
     accounts.remove(recalled)
     assert not (await services.order("bob", "Approve", **approval(link, payer_account="bob@HDFC"))).reason
+
+
+async def test_an_open_recall_stops_a_payout_that_has_waited_for_another_attempt_at_its_code(services):
+    async def read_recalled(*_):
+        return {"bob@HDFC"}
+
+    engine = services.gateway.engine
+    engine.stop_cash_payouts(read_recalled)
+    await services.gateway.add("erin", accounts=[{"bank": "HDFC"}])
+    await make_cashier(services)
+    link = await services.ask("alice", amount_minor=5)
+    erin, bob = await services.log_in("erin"), await services.log_in("bob")
+    with patch.object(services, "vote"):
+        first = await services.begin_approval(erin, link, grants_mandate=False)
+        [key] = engine.coordinator.in_flight
+        waiting = await services.begin_approval(bob, link, grants_mandate=False)
+        await until(lambda: len(engine.coordinator.in_flight) == 2)
+        vote = Vote(*key, engine.epoch, VoteKind.NO, Reason.INSUFFICIENT_FUNDS)
+        engine.bank_responded("HDFC", bank_pb2.TransactResponse(votes=votes_to_proto([vote])))
+        assert (await first).payment.reason == Reason.INSUFFICIENT_FUNDS
+    assert (await waiting).payment.reason == Reason.CASH_PAYOUT_STOPPED
