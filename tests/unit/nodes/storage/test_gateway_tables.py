@@ -12,7 +12,7 @@ from nodes.core.users.mail import Mail, MailKind, MailState, new_mail
 from nodes.storage import database_at
 from nodes.storage.copy import copy_gateway
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from nodes.storage.gateway_tables import save_bank_transfers, save_payouts, with_serial, with_types
+from nodes.storage.gateway_tables import save_bank_transfers, save_payouts, save_rows, with_serial, with_types
 from nodes.storage.registry_tables import RegistryWrites
 
 
@@ -22,6 +22,16 @@ from nodes.storage.registry_tables import RegistryWrites
 def test_a_log_cannot_name_its_own_tables_or_columns(change):
     with pytest.raises(ValidationError, match="does not know"):
         with_types([change])
+
+
+async def test_an_erasure_in_the_log_of_release_4_erases_the_spellings_that_a_recovery_has_derived(tmp_path):
+    columns = "text", "set_at_us", "contact", "contact_set_at_us", "language", "indexed_address"
+    erasure = RowChange("display_name", [DisplayName("bob", "", 2)], columns)
+    async with await database_at(tmp_path / "gateway.db").open_gateway() as store:
+        await store.commit(save_rows({"display_name": [DisplayName("bob", "Bob Quenneville", 1)]}))
+        await store.commit(GatewayChanges(rows=with_types([erasure])))
+        assert await store.registry.read_display_rows(0, 2) == erasure.rows
+    assert not any(b"uenneville" in path.read_bytes() for path in tmp_path.iterdir())
 
 
 @pytest.mark.slow
