@@ -40,6 +40,9 @@ class _Owner(sale.Seller):
         account = view.sale.payer_account.removesuffix(self.console.config.bank_suffix)
         return view.payer_names.get(view.sale.payment_transaction_id, account)
 
+    async def pays_out(self, _: WatchTillResponse, /) -> bool:
+        return self.caller.is_cashier
+
 
 async def _current_owner(console: CurrentConsole, session: CurrentSession) -> _Owner:
     return _Owner(console, session)

@@ -104,6 +104,10 @@ class Seller(ABC):
     async def read_payer_name(self, view: WatchTillResponse) -> str:
         """Return what to call the payer of a paid sale, or "" if the seller may not know."""
 
+    @abstractmethod
+    async def pays_out(self, view: WatchTillResponse, /) -> bool:
+        """Return whether the seller is a cashier, who hands out cash for what she is paid."""
+
 
 class _Position(NamedTuple):
     """The cookie: the current sale, the last paid sale, and what the screen has last seen.
@@ -171,6 +175,7 @@ async def _describe(seller: Seller, position: _Position, view: WatchTillResponse
     state = _state_of(view)
     context = {"state": state, "view": view, "position": position, "seller": seller}
     context["shown"] = _describe_shown(position.request_id, view)
+    context["is_payout"] = await seller.pays_out(view)
     last = view
     if state == "new":
         context["banks"] = await seller.read_banks(view)

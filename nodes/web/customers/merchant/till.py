@@ -13,9 +13,10 @@ from typing import Annotated, Any, NamedTuple
 
 from fastapi import APIRouter, Depends, Form, Request, Response
 
-from interbank import ClientError, PaymentView, PermissionDenied, Unauthenticated, Unavailable
+from interbank import ClientError, PaymentView, PermissionDenied, ResourceExhausted, Unauthenticated, Unavailable
 from interbank.api_key_format import api_key_id, user_of_api_key
 from interbank.v1.api_key_pb2 import PairTillRequest, RevokeApiKeyRequest
+from interbank.v1.checkout_pb2 import DirectTransfer, GetCheckoutRequest
 from interbank.v1.feed_pb2 import WatchTillRequest, WatchTillResponse
 from nodes.common.clock import clock
 from nodes.web.base import cookie_jar, pages
@@ -61,6 +62,16 @@ class _Helper(sale.Seller):
 
     async def read_payer_name(self, view: WatchTillResponse) -> str:
         return view.payer_names.get(view.sale.payment_transaction_id, "")
+
+    async def pays_out(self, view: WatchTillResponse, /) -> bool:
+        if not view.banks:
+            return False
+        # A till's key cannot read its owner's record, so it asks what a payer would be told.
+        query = GetCheckoutRequest(transfer=DirectTransfer(payee_account=f"{self.caller.user}@{view.banks[0]}"))
+        try:
+            return (await self.caller.call(self.console, query)).checkout.is_cash_payout
+        except ResourceExhausted:  # Visitors at the same address share this limit, and must not stop a sale.
+            return False
 
 
 def _as_caller(request: Request, key: str) -> Session:
