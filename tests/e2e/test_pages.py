@@ -72,7 +72,8 @@ def cluster(tmp_path_factory):
     with RunningCluster(folder, is_web=True, has_sbi=False) as cluster:
         path, own = folder / "cluster.yaml", cluster.console_url.removeprefix("http://")
         # The gateway accepts passkeys only from the addresses in cluster.yaml, such as that of a load balancer.
-        console = f"replicas: ['{own}']\n  address: {address}"
+        # Its browsers run no script that reports activity, and a slow machine may need long for this file.
+        console = f"replicas: ['{own}']\n  address: {address}\n  idle_timeout: 1h"
         settings = "\nliveness: {hung_after: 5m}\ndefault_limits: {per_payment: 7654321}\n"
         path.write_text(path.read_text().replace(f"address: {own}", console) + settings)
         cluster.run("up")

@@ -75,7 +75,7 @@ async def load_chosen(engine: PaymentEngine, request: pb.MarkCashRequest) -> lis
                 if (await _read_step(store, banks, changes, sequence - 1, sequence))[0]:
                     chosen.append(decision)
                     continue
-            raise NotFound(f"{format_transaction_id(*key)} is not among the rescued deposits and withdrawals")
+            raise NotFound(f"the rescued deposits and withdrawals do not include {format_transaction_id(*key)}")
         return chosen
 
     parse_actor(request.actor)
