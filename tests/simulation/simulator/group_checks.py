@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from interbank.group_ids import first_leg_id, is_leg_id
 from nodes.core.coordinator import Answer, Coordinator, Decided, Effects, LegIdAsKey
 from nodes.core.idempotency import IdempotencyConflict
-from nodes.core.models import Decision, IdempotencyKey, Reason, Transaction
+from nodes.core.models import Decision, DecisionMessage, IdempotencyKey, Reason, Transaction
 from tests.simulation.simulator.oracle import require
 
 LEGS_MAX = 4
@@ -41,9 +41,10 @@ def check_batch(coordinator: Coordinator, effects: Effects) -> None:
     for decision in effects.decisions.values():
         if is_leg_id(decision.transaction.payment_id) and decision.reason is Reason.BANK_UNAVAILABLE:
             is_waiting = not (decision.payer_voted_at_us and decision.payee_voted_at_us)
-            # A bank with its own ledger votes no for the same reason, perhaps in the batch of the time-out.
-            is_vetoed = decision.decided_at_us - decision.created_at_us < 2_000_000
-            is_vetoed |= decision.decided_at_us in (decision.payer_voted_at_us, decision.payee_voted_at_us)
+            # A bank with its own ledger votes no for the same reason, and is then not sent the decision.
+            abort = DecisionMessage(*decision.transaction.key, decision.epoch, commit=False)
+            banks = decision.transaction.banks
+            is_vetoed = any(abort not in effects.decision_messages.get(bank, ()) for bank in banks)
             require(is_waiting or is_vetoed, "I38 a group times out at a leg that lacks a vote", decision)
     in_flight = [pending.transaction for pending in coordinator.in_flight.values()]
     for transaction in in_flight:

@@ -25,7 +25,7 @@ from nodes.storage.errors import SchemaVersionError
 from nodes.storage.gateway_changes import GatewayChanges
 from nodes.storage.registry_change import store_registry_change
 from nodes.storage.registry_tables import RegistryWrites
-from nodes.storage.sqlite import SqliteDatabase, reader
+from nodes.storage.sqlite import SqliteDatabase, file_check
 from orchestrator.backup.keys import find_keys
 from orchestrator.backup.recover_cluster import rehearse
 from orchestrator.cli.backups.backup import backup
@@ -64,7 +64,7 @@ def test_exactly_the_affected_databases_are_recovered_and_the_old_ones_kept(site
     site.suffer(**faults)
     site.lose(*[] if has_backup else ["backups"])
     before = site.files()
-    with patch.object(reader, "_check_file", wraps=reader._check_file) as read_whole:
+    with patch.object(file_check, "_checking", wraps=file_check._checking) as read_whole:
         result = site.recover()
     assert (result.recovered, result.losses) == (list(faults), [])
     assert result.is_full_audit is read_whole.called is not has_backup

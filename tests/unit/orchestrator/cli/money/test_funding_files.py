@@ -348,7 +348,7 @@ def test_a_failure_says_either_not_started_or_unknown(operator, monkeypatch, com
         result = operator.invoke("deposit", "bob@HDFC", "1", "--id", "slip")
     else:
         result = operator.run("bob@HDFC;1")
-    text = " ".join([str(result.exception), *result.exception.__notes__])
+    text = " ".join([result.stderr, str(result.exception), *getattr(result.exception, "__notes__", ())])
     assert ("not started" in text, "unknown" in text or "may not" in text) == (not is_first_lost, is_first_lost)
 
 
