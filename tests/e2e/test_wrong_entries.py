@@ -328,6 +328,7 @@ def find_faults(form, name, text):
     if page.status >= 500:
         yield f"has the status {page.status}: {explanation}"
     shown = read_text(page) if page.status >= 400 else explanation  # The audit log's records do quote the API.
+    shown = re.sub(r"txn_[\w-]+", "", shown)  # A random ID may look like the name of a field.
     if jargon := set(JARGON.findall(shown)) - set(JARGON.findall(read_text(form.page))):
         yield f"shows {jargon}: {explanation}"
     if re.match(rf"(?i)({'|'.join(form.values)}|{name}|memo):", explanation.replace(" ", "_")):

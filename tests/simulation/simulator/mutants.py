@@ -103,7 +103,7 @@ MUTANTS = [
     Mutant("marks a new decision as replayed", Coordinator, "_decide", "replayed=False", "replayed=True"),
     Mutant("dates a decision by the monotonic clock", Coordinator, "_decide", "self._now_us", "self._now_ms * 1000"),
     Mutant("swaps the times of the votes", Coordinator, "_decide", "pending.payer_voted_at_us,\n        pending.payee_voted_at_us", "pending.payee_voted_at_us,\n        pending.payer_voted_at_us"),
-    Mutant("commits on the first yes", Coordinator, "count_vote", "if not pending.votes_due:", "if True:"),
+    Mutant("commits on the first yes", Coordinator, "_commit_if_prepared", "if pending.votes_due:", "if False:"),
     Mutant("counts a no as a yes", Coordinator, "count_vote", "if vote.kind is _YES:", "if vote.kind is not VoteKind.COMMITTED:"),
     Mutant("counts votes of an older epoch", Coordinator, "count_vote", "if vote.epoch != self.epoch:", "if False:"),
     Mutant("commits after a no vote", Coordinator, "count_vote", "self._decline(pending, vote", "self._decide(pending, Outcome.COMMITTED, vote"),

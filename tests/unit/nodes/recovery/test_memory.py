@@ -40,8 +40,6 @@ SMALL_BUFFERS = {
     "FANOUT": 2,
 }
 
-clear_interpreter_caches = getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache
-
 
 @pytest.fixture(scope="module", autouse=True)
 def _small_buffers():
@@ -50,7 +48,7 @@ def _small_buffers():
         for name, module in list(sys.modules.items()):
             for constant, value in (
                 SMALL_BUFFERS.items()
-                if name.startswith(("nodes.bank", "nodes.bank_history", "nodes.storage", "orchestrator.backup"))
+                if name.startswith(("nodes.bank", "nodes.recovery", "nodes.storage", "orchestrator.backup"))
                 else ()
             ):
                 if hasattr(module, constant):
@@ -110,14 +108,14 @@ def count_peak_objects(recover, history, copy):
 
     def sample(*_):
         nonlocal peak
-        gc.collect(), clear_interpreter_caches()
+        gc.collect(), sys._clear_internal_caches()
         peak = max(peak, sys.getallocatedblocks())
 
     with (
         patch("nodes.recovery.roll_forward._Attempt._audit"),
         patch.object(Progress, "advance", sample),
     ):
-        gc.collect(), clear_interpreter_caches()
+        gc.collect(), sys._clear_internal_caches()
         gc.freeze()  # Each collection then visits only the objects of the recovery.
         try:
             before = sys.getallocatedblocks()
