@@ -68,7 +68,7 @@ def test_the_package_of_release_4_0_serves_with_a_python_of_the_servers_own(site
     server.type("mv interbank_*.deb old.deb && sudo apt update && sudo apt install -y ./old.deb")
     server.type(INSTALL_PACKAGED)
     server.run(f"""
-        echo '{PASSWORD}' | cluster user add anna --account UNION
+        echo '{PASSWORD}' | cluster user add anna --account UNION --display-name 'Anna Müller'
         cluster user add cafe --invite --account UNION --merchant Café
         cluster account deposit anna@UNION 50 --id cash-1 --reason cash
         cluster keys save /root/keys.tar.gz

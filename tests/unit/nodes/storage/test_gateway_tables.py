@@ -1,9 +1,14 @@
 """The readers of the gateway's tables. test_declared_tables.py has what holds for every table."""
 
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 from msgspec import ValidationError
 from msgspec.structs import replace
 
+from nodes import storage
 from nodes.core.closed_loop.bank_transfers import Disposition, StatementEntry, derive_text_keyed_records
 from nodes.core.closed_loop.payouts import DestinationSource, Payout, PayoutDestination, PayoutRun, PayoutState
 from nodes.core.closed_loop.real_account import Correction, RealAccount
@@ -12,7 +17,14 @@ from nodes.core.users.mail import Mail, MailKind, MailState, new_mail
 from nodes.storage import database_at
 from nodes.storage.copy import copy_gateway
 from nodes.storage.gateway_changes import GatewayChanges, RowChange
-from nodes.storage.gateway_tables import save_bank_transfers, save_payouts, save_rows, with_serial, with_types
+from nodes.storage.gateway_tables import (
+    row_changes,
+    save_bank_transfers,
+    save_payouts,
+    save_rows,
+    with_serial,
+    with_types,
+)
 from nodes.storage.registry_tables import RegistryWrites
 
 
@@ -32,6 +44,19 @@ async def test_an_erasure_in_the_log_of_release_4_erases_the_spellings_that_a_re
         await store.commit(GatewayChanges(rows=with_types([erasure])))
         assert await store.registry.read_display_rows(0, 2) == erasure.rows
     assert not any(b"uenneville" in path.read_bytes() for path in tmp_path.iterdir())
+
+
+def test_release_4_knows_each_column_that_the_log_names_for_a_new_name_and_for_an_imported_statement():
+    [transfer] = derive_text_keyed_records([StatementEntry("2027-01-05", 20, "EUR")], "DE1", "UNI", "EUR")
+    imported = save_bank_transfers([transfer], [RealAccount("DE1", "UNI", "2027-01-06", -5, "2027-01-06", 8)])
+    named = GatewayChanges(registry=RegistryWrites(display_names=[DisplayName("bob", "Bob", 1)]))
+    with closing(sqlite3.connect(":memory:")) as old:
+        for migration in sorted((Path(storage.__file__).parent / "sqlite/migrations/gateway").iterdir()):
+            if int(migration.name[:4]) <= 42:
+                old.executescript(migration.read_text())
+        for change in (*imported.rows, *row_changes(named)):
+            known = {name for _, name, *_ in old.execute(f"PRAGMA table_info({change.table})")}
+            assert set() < set(change.updated) <= known
 
 
 @pytest.mark.slow
