@@ -258,7 +258,8 @@ def test_the_upgrade_from_release_3_2_migrates_that_history(site, packaged):
     for payment in before:
         found = report(packaged, f"payment ls --reference {short_reference(payment['transaction_id'])}")
         assert payment["transaction_id"] in [it["transaction_id"] for it in found["payments"]]
-    assert (len(before), upload_statement(packaged), pay(packaged)) == (3, 0, 23)
+    # The payment comes first, because release 3.2 cannot replay the commit log beyond a statement's import.
+    assert (len(before), pay(packaged), upload_statement(packaged)) == (3, 23, 0)
     assert report(packaged, "books 1 --sign --allow-unresolved --yes")["signature"]
     packaged.run("cluster backup && cluster recover --rehearse")
     require_service(site, packaged)
