@@ -1,5 +1,6 @@
 """Reads what stops a bank's payout runs (`nodes.core.closed_loop.payout_evidence`), and refuses because of it."""
 
+import sys
 from typing import NamedTuple
 
 from interbank.money import format_money
@@ -114,7 +115,8 @@ async def check_cash_payout(change: Transaction, state: GatewayState) -> None:
 async def read_recalls(bank: str, state: ReadState) -> dict[str, BankTransfer]:
     """Return an open reversal for each account whose top-up it may recall. The key "" stands for any account."""
     reader = state.store.tables.bank_transfers
-    recalls = [entry for entry in await reader.read_against_payouts(bank, ENTRIES_MAX) if may_recall_top_up(entry)]
+    # A limit would let the cash of a recall behind it be paid out.
+    recalls = [entry for entry in await reader.read_against_payouts(bank, sys.maxsize) if may_recall_top_up(entry)]
     paired = await reader.load_many({recall.credit_id for recall in recalls if recall.credit_id})
     sequences = {credit.id: credit.credited_sequence for credit in paired}
     by_account = {}

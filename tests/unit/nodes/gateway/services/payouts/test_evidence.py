@@ -161,6 +161,16 @@ async def test_a_recall_stops_the_cash_of_whoever_was_credited_whatever_its_text
     assert treasury.bank.gains() == [200, -5]
 
 
+async def test_a_recall_stops_the_cash_although_older_entries_fill_the_list(treasury, monkeypatch):
+    monkeypatch.setattr("nodes.gateway.services.payout_evidence.stops.ENTRIES_MAX", 1)
+    older, newer = (treasury.credit(200, user, days_ago=2, bank_reference=user) for user in ("bob", "alice"))
+    await treasury.upload(older, newer)
+    await treasury.upload(treasury.recall(older) | {"booking_date": older["booking_date"]}, treasury.recall(newer))
+    for account in "bob@HDFC", "alice@HDFC":
+        cash = DEPOSIT | {"account": account, "kind": Kind.WITHDRAWAL, "amount_minor": 5, "is_cash": True}
+        assert await reason_of(treasury.call("ChangeAccount", **cash, actor="root")) == STOPPED
+
+
 async def test_a_recall_that_names_nobody_stops_all_cash_until_it_is_resolved(treasury):
     await treasury.upload(treasury.credit(200, days_ago=1))
     await treasury.upload(treasury.debit(190, "Recall, less our fee", is_reversal=True))
